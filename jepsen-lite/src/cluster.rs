@@ -406,6 +406,16 @@ impl Cluster {
         self.leader_among(&ids).await
     }
 
+    /// Waits until there is a leader, and returns the ID of another node.
+    ///
+    /// # Errors
+    /// Returns an error if no node reports a leader within 90 s, or if there is only one node.
+    pub async fn follower(&self) -> anyhow::Result<u64> {
+        let leader = self.leader().await?;
+        let follower = self.ids().find(|id| *id != leader);
+        follower.context("the cluster has only one node")
+    }
+
     /// The IDs of all nodes except `id`.
     #[must_use]
     pub fn others(&self, id: u64) -> Vec<u64> {

@@ -106,9 +106,7 @@ pub async fn measure(plan: &Plan) -> anyhow::Result<Effect> {
     let mut options = Options::new(&plan.binary);
     options.sections = [TOKEN_SECTIONS, TOKEN_SECTION].concat();
     options.infrastructure.workers = plan.workers;
-    if let Some(election_ms) = plan.election_ms {
-        options.cluster = format!("election_ms = {election_ms}");
-    }
+    options.election_ms = plan.election_ms;
 
     let cluster = Cluster::start(options).await?;
     let leader = cluster.leader().await?;

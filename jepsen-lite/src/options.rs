@@ -26,6 +26,8 @@ pub struct Options {
     pub binary: PathBuf,
     /// The number of initial nodes.
     pub nodes: u64,
+    /// The nodes' `election_ms` setting, or `None` for the server's default.
+    pub election_ms: Option<u64>,
     /// Additional lines for the `[cluster]` section of every node's configuration.
     pub cluster: String,
     /// Additional sections for every node's configuration, such as `[snapshots]`.
@@ -137,6 +139,7 @@ impl Options {
         Self {
             binary: binary.as_ref().to_owned(),
             nodes: 3,
+            election_ms: None,
             cluster: String::new(),
             sections: String::new(),
             ca: None,

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use super::calls::{Caller, Granted, LONG_MS};
-use super::three_nodes;
+use super::three_nodes_with_fast_elections;
 
 /// The responses that a worker has received, in order.
 #[derive(Default)]
@@ -23,7 +23,7 @@ struct Worked {
 
 /// Checks that no grant and no waiter is lost. Returns the longest time without a grant.
 pub(crate) async fn kill_leader_under_load() -> Duration {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let leader = cluster.leader().await.unwrap();
     let all_nodes = Caller::of(&cluster);
     let survivors = Caller::of_nodes(&cluster, cluster.others(leader));
@@ -186,7 +186,7 @@ async fn assert_grants_are_kept(caller: &Caller, worked: &[Worked]) {
 /// Pauses the leader until all writers at the other nodes have written again. Returns the time from
 /// the pause to the first of these writes.
 pub(crate) async fn pause_leader() -> Duration {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let leader = cluster.leader().await.unwrap();
 
     let mut writers = JoinSet::new();

@@ -8,54 +8,52 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisResult, Value, cmd};
 use sha2::{Digest, Sha256};
 
+use super::{cluster_options, one_node_with};
+
 /// Timeout for everything that a test waits for.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Three nodes that listen for Redis clients.
+/// A cluster whose nodes listen for Redis clients.
 pub(crate) struct Nodes {
     pub(crate) cluster: Cluster,
 }
 
 impl Nodes {
-    pub(crate) async fn start() -> Self {
-        Self::with_sections("").await
-    }
-
-    /// Starts three nodes with additional sections in their configuration.
-    ///
-    /// A node replies `CLUSTERDOWN` if it cannot confirm a leader within its contact limit, and
-    /// most tests do not retry. The long `election_ms` keeps a loaded host from causing an
-    /// election, and raises the contact limit from 2 to 9 seconds.
-    pub(crate) async fn with_sections(sections: &str) -> Self {
-        let mut options = super::cluster_options();
-        options.cluster = "election_ms = 1500".to_owned();
-        options.sections = sections.to_owned();
+    pub(crate) async fn start(options: Options) -> Self {
         let cluster = Cluster::start(options).await.unwrap();
         Self { cluster }
     }
 
-    /// Starts three nodes whose messages to each other take so long.
+    pub(crate) async fn one() -> Self {
+        Self::one_with("").await
+    }
+
+    /// Starts one node with additional sections in its configuration.
+    pub(crate) async fn one_with(sections: &str) -> Self {
+        let cluster = one_node_with(sections).await;
+        Self { cluster }
+    }
+
+    pub(crate) async fn three() -> Self {
+        Self::start(cluster_options(3)).await
+    }
+
+    /// Starts three nodes with this one-way latency between them.
     pub(crate) async fn apart(delay: Duration) -> Self {
-        Self::of(Path::new(env!("CARGO_BIN_EXE_lockring")), delay).await
+        Self::start(with_latency(cluster_options(3), delay)).await
     }
 
-    /// As [`Self::apart`], with the optimized build, which `tests/run --all` makes. With a test
-    /// build, the processors would limit the latency.
+    /// Like [`Self::apart`], but with the server's default `election_ms`, for a test of failovers.
+    pub(crate) async fn apart_with_fast_elections(delay: Duration) -> Self {
+        let mut options = cluster_options(3);
+        options.election_ms = None;
+        Self::start(with_latency(options, delay)).await
+    }
+
+    /// Like [`Self::apart_with_fast_elections`], but with the optimized build that
+    /// `tests/run --all` creates. With a debug build, CPU time would dominate the latency.
     pub(crate) async fn optimized(delay: Duration) -> Self {
-        Self::of(&optimized_binary(), delay).await
-    }
-
-    async fn of(binary: &Path, delay: Duration) -> Self {
-        let mut options = Options::new(binary);
-        if !delay.is_zero() {
-            options.wiring = Wiring::Proxied {
-                workers: 0,
-                spares: 0,
-            };
-            options.infrastructure.round_trip = 2 * delay;
-        }
-        let cluster = Cluster::start(options).await.unwrap();
-        Self { cluster }
+        Self::start(with_latency(Options::new(optimized_binary()), delay)).await
     }
 
     /// The port of a node for Redis clients.
@@ -69,7 +67,19 @@ impl Nodes {
     }
 }
 
-/// Connects with longer timeouts than the defaults of redis-rs, because the machine may be busy.
+/// Adds a one-way latency to the links between the nodes.
+fn with_latency(mut options: Options, delay: Duration) -> Options {
+    if !delay.is_zero() {
+        options.wiring = Wiring::Proxied {
+            workers: 0,
+            spares: 0,
+        };
+        options.infrastructure.round_trip = 2 * delay;
+    }
+    options
+}
+
+/// Connects with longer timeouts than the defaults of redis-rs, because the host may be loaded.
 pub(crate) async fn connect(url: &str) -> MultiplexedConnection {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(TIMEOUT))
@@ -96,7 +106,7 @@ pub(crate) fn token(name: &str, rights: &str) -> String {
     format!("[[tokens]]\nname = {name:?}\nsha256 = {hash:?}\n{rights}\n")
 }
 
-/// The program that `tests/run --part release` has built.
+/// The binary that `tests/run --part release` has built.
 pub(crate) fn optimized_binary() -> PathBuf {
     let debug = Path::new(env!("CARGO_BIN_EXE_lockring"));
     let release = debug.with_file_name("../release/lockring");

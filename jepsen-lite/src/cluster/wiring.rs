@@ -97,6 +97,10 @@ impl Cluster {
             let api = self.public_url(*id);
             writeln!(text, "  {{ id = {id}, api = {api:?}, peer = {peer:?} }},")?;
         }
+        text.push_str("]\n");
+        if let Some(election_ms) = self.options.election_ms {
+            writeln!(text, "election_ms = {election_ms}")?;
+        }
 
         let node = &self.nodes[index];
         let id = node.id;
@@ -115,7 +119,7 @@ impl Cluster {
 
         write!(
             text,
-            "]\n{cluster}\n[node]\nid = {id}\ndata_dir = {data:?}\napi_listen = {api:?}\n\
+            "{cluster}\n[node]\nid = {id}\ndata_dir = {data:?}\napi_listen = {api:?}\n\
              peer_listen = {peer:?}\nredis_listen = {redis:?}\nworkers = {workers}\n\
              {redis_port}{dial}\n{sections}\n"
         )?;

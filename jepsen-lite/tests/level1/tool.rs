@@ -9,17 +9,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use jepsen_lite::history::{Event, History};
-use jepsen_lite::isolated_command;
+use jepsen_lite::{isolated_command, short_or_thorough};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::support::program::{exits_with, lockring, printed, run_until, tool};
 
-/// A run of 20 s with this TTL, on a machine of the usual speed.
+/// A run with this TTL. `slowness` extends the run and the TTL for a slow host.
 fn run(out: &Path, args: &str, ttl_ms: u64, slowness: u64) -> Command {
     let mut run = tool();
     run.args(["run", "--seed", "5", "--out"]).arg(out);
-    run.args(["--time", &format!("{}s", 20 * slowness)]);
+    let seconds = short_or_thorough(10, 20) * slowness;
+    run.args(["--time", &format!("{seconds}s")]);
     run.args(["--ttl", &format!("{}ms", ttl_ms * slowness.min(3))]);
     run.arg("--binary").arg(lockring()).args(args.split(' '));
     run

@@ -75,11 +75,9 @@ async fn stalled_clients_are_disconnected_and_no_other_command_fails() {
 
     let values: Vec<Vec<u8>> = client.mget(&["large"; 3]).await.unwrap();
     assert!(values.iter().all(|value| *value == large));
-    let log = setup.log("small");
-    assert!(
-        log.contains("memory that other clients are waiting for"),
-        "{log}"
-    );
+    setup
+        .wait_logged("small", "memory that other clients are waiting for")
+        .await;
 }
 
 /// Regression test: these connections waited for further permits, so they never counted as stalled.
@@ -147,11 +145,9 @@ async fn pipeline_that_is_sent_before_reading_completes_or_is_disconnected() {
     let echo = packed("ECHO", vec![0_u8; MIB]);
     let replies = timeout(TIMEOUT, send_then_read(address, &echo, 200)).await;
     assert!(replies.unwrap().is_err());
-    assert!(
-        setup
-            .log("a")
-            .contains("the client's pipeline exceeds 64 MiB")
-    );
+    setup
+        .wait_logged("a", "the client's pipeline exceeds 64 MiB")
+        .await;
 }
 
 /// Regression test: each node could add 64 MiB.

@@ -5,15 +5,16 @@ use redis::AsyncTypedCommands;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::cache::dev::Dev;
-use crate::support::cache::{Setup, connect};
+use crate::support::cache::{CacheNode, Setup, connect};
+use crate::support::{follower_url, three_nodes};
 
 #[tokio::test]
-async fn redis_rs_works() {
-    let dev = Dev::settled().await;
-    let nodes = dev.addresses();
-    let mut one = connect(&nodes[0]).await.unwrap();
-    let mut other = connect(&nodes[1]).await.unwrap();
+async fn redis_rs_works_with_cache_nodes_that_use_a_follower() {
+    let setup = Setup::on(three_nodes().await);
+    let options = ["--endpoints", &follower_url(&setup.cluster).await];
+    let nodes = setup.start(&["a", "b", "c"], &options).await;
+    let mut one = connect(&nodes[0].address).await.unwrap();
+    let mut other = connect(&nodes[1].address).await.unwrap();
     let keys: Vec<_> = (0..200).map(|n| format!("rs:{n}")).collect();
     for (n, key) in keys.iter().enumerate() {
         one.set_ex(key, n, 3_600).await.unwrap();
@@ -102,10 +103,9 @@ async fn request_that_arrives_during_a_long_reply_is_answered() {
 /// another client reads two keys of the same node.
 #[tokio::test]
 async fn transaction_is_atomic_at_each_node() {
-    let dev = Dev::settled().await;
-    let nodes = dev.addresses();
-    let api = dev.ready["nodes"][0]["api"].as_str().unwrap();
-    let client = Client::new([api]).unwrap();
+    let setup = Setup::new().await;
+    let nodes = setup.start(&["a", "b", "c"], &[]).await;
+    let client = Client::new(setup.cluster.endpoints()).unwrap();
     let ring = client.follow_ring("cache").await.unwrap().snapshot();
 
     let keys: Vec<_> = (0..3000).map(|n| format!("all:{n}")).collect();
@@ -115,7 +115,7 @@ async fn transaction_is_atomic_at_each_node() {
         [there.next().unwrap(), there.next_back().unwrap()]
     };
 
-    let mut writer = connect(&nodes[0]).await.unwrap();
+    let mut writer = connect(&nodes[0].address).await.unwrap();
     let write = async {
         for value in 0..10 {
             let mut pipeline = redis::pipe();
@@ -131,13 +131,12 @@ async fn transaction_is_atomic_at_each_node() {
         }
     };
 
-    let mut reader = connect(&nodes[2]).await.unwrap();
+    let mut reader = connect(&nodes[2].address).await.unwrap();
     let read = async {
-        for nth in 0.. {
-            let member = format!("cache-{}", nth % 3 + 1);
+        for (nth, CacheNode { member, .. }) in nodes.iter().cycle().enumerate() {
             // Outside a transaction, a write can run between the two reads of one `MGET`.
             let mut transaction = redis::pipe();
-            transaction.atomic().mget(&at(&member));
+            transaction.atomic().mget(&at(member));
             let (values,): (Vec<Option<String>>,) =
                 transaction.query_async(&mut reader).await.unwrap();
             assert_eq!(values[0], values[1], "{member}, read {nth}");

@@ -228,11 +228,9 @@ async fn slow_hand_over_drops_values_and_no_old_one_returns() {
     let mut direct = connect(&far.address).await.unwrap();
     let arrived: usize = direct.exists(&keys).await.unwrap();
     assert!((1..keys.len()).contains(&arrived), "{arrived}");
-    assert!(
-        pair.setup
-            .log("near")
-            .contains("dropped keys that could not be migrated")
-    );
+    pair.setup
+        .wait_logged("near", "dropped keys that could not be migrated")
+        .await;
 
     // Neither the request that was in flight nor the old node may bring a value back.
     let () = direct.del(&keys).await.unwrap();
@@ -306,5 +304,5 @@ async fn node_exits_if_the_lock_cluster_is_created_again() {
     cluster.api(1).init().await.unwrap();
 
     assert!(!nodes[0].ended(cluster).await.success());
-    assert!(setup.log("a").contains("join the new cluster"));
+    setup.wait_logged("a", "join the new cluster").await;
 }

@@ -25,14 +25,14 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
     write_all(&mut connect(&nodes[0].address).await.unwrap()).await;
     let load = Load::start(&nodes).await;
 
-    let restarted = short_or_thorough(vec!["a"], vec!["a", "b", "c"]);
-    for (nth, member) in restarted.into_iter().enumerate() {
+    let restarted = short_or_thorough(2..3, 0..3);
+    for nth in restarted {
         // On SIGTERM, a cache node drains and then exits.
         let mut old = nodes.remove(nth);
         load.use_nodes(&nodes);
         old.signal(Signal::TERM);
         old.drained(&setup.cluster).await;
-        nodes.insert(nth, setup.start_one(member, &[]));
+        nodes.insert(nth, setup.start_one(&old.member, &[]));
         settled(&setup.cluster.api(1), &["a", "b", "c"]).await;
         load.use_nodes(&nodes);
     }
@@ -83,7 +83,8 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
 async fn commands_for_one_key_stay_in_order_while_its_slot_migrates() {
     const COUNTERS: usize = 1_000;
     let setup = Setup::new().await;
-    let mut a = setup.start(&["a"], &["--weight", "8"]).await.remove(0);
+    let mut a = setup.start_one("a", &["--weight", "8"]);
+    settled(&setup.cluster.api(1), &["a"]).await;
     let mut client = connect(&a.address).await.unwrap();
     let mut pipeline = redis::pipe();
     for nth in 0..3 * COUNTERS {
@@ -150,7 +151,7 @@ async fn nodes_serve_clients_while_they_join() {
         let port = ReservedPort::open().unwrap();
         let address = port.address.to_string();
         let mut command = Command::from(command_at(&setup.cluster, member, &address));
-        // On a busy machine, no node counts as dead.
+        // No session expires on a loaded host.
         command.args(["--ttl", "1h"]).kill_on_drop(true);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         joining.push((command.spawn().unwrap(), port));

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jepsen_lite::{Cluster, Options};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::support::cache::{CacheNode, TIMEOUT, settled};
+use crate::support::cache::{Setup, TIMEOUT};
 
 /// The number of requests for each key, all sent before the origin responds.
 const REQUESTS: usize = 1000;
@@ -62,15 +61,10 @@ async fn value(stream: TcpStream) -> String {
 
 #[tokio::test]
 async fn a_thousand_concurrent_gets_of_a_missing_key_load_it_about_once() {
-    let cluster = Cluster::start(Options::new(env!("CARGO_BIN_EXE_lockring")))
-        .await
-        .unwrap();
-    let dir = tempfile::tempdir().unwrap();
+    let setup = Setup::new().await;
     let origin = Origin::start().await;
-    let more = ["--origin", origin.url.as_str()];
-    let start = |member: &str| CacheNode::start(&cluster, dir.path(), member, &more);
-    let nodes = ["a", "b", "c"].map(start);
-    settled(&cluster.api(1), &["a", "b", "c"]).await;
+    let options = ["--origin", &origin.url];
+    let nodes = setup.start(&["a", "b", "c"], &options).await;
 
     // Several keys, so that they probably have different owners.
     for key in ["cold-1", "cold-2", "cold-3"] {

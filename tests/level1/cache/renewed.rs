@@ -7,12 +7,12 @@ use lockring_client::{Connection, Endpoint, Tls};
 
 use crate::support::cache::{CacheNode, TIMEOUT, settled};
 use crate::support::redis::token;
-use crate::support::{lockring_command, with_sections};
+use crate::support::{lockring_command, one_node_with};
 
 #[tokio::test]
 async fn node_loads_a_renewed_certificate_and_token() {
     let old = token("old", "permissions = ['read', 'lock']");
-    let cluster = with_sections(&old).await;
+    let cluster = one_node_with(&old).await;
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
     let certify = || {
@@ -34,7 +34,9 @@ async fn node_loads_a_renewed_certificate_and_token() {
     ];
     let options = options.map(|(option, name)| format!("--{option}={}", file(name).display()));
     let options = options.each_ref().map(String::as_str);
-    let node = CacheNode::start(&cluster, dir.path(), "a", &options);
+    // With this weight, few slots migrate when the second node joins.
+    let with_weight = [&options[..], &["--weight", "16"]].concat();
+    let node = CacheNode::start(&cluster, dir.path(), "a", &with_weight);
     let connects = async |tls| {
         let endpoint = Endpoint::parse_with(&format!("https://{}", node.address), Some(tls));
         Connection::open(&endpoint.unwrap(), None, TIMEOUT)

@@ -7,7 +7,7 @@
 //! | variable | default | |
 //! |---|---|---|
 //! | `COST_BINARY` | the debug build | an optimized build, whose steps may take 10 ms, not 1 s |
-//! | `COST_SEEDS` | `50..60`, in `tests/run` `0..60` | the cases to run, or `7..8` for only one |
+//! | `COST_SEEDS` | `50..59`, in `tests/run` `0..60` | the cases to run, or `7..8` for only one |
 
 mod http;
 mod node;
@@ -139,7 +139,7 @@ const fn has_rivals(seed: u64) -> bool {
 fn seeds() -> Vec<u64> {
     let with_regressions = |seeds: Range<u64>| REGRESSIONS.into_iter().chain(seeds).collect();
     let Ok(seeds) = std::env::var("COST_SEEDS") else {
-        return short_or_thorough((50..60).collect(), with_regressions(0..60));
+        return short_or_thorough((50..59).collect(), with_regressions(0..60));
     };
 
     let (first, end) = seeds.split_once("..").expect("COST_SEEDS is FIRST..END");

@@ -21,6 +21,7 @@ async fn send(node: &Node, requests: Value) -> Vec<Value> {
 async fn each_request_of_a_batch_has_its_own_response() {
     let node = Node::alone().await;
     let session = node.session("batch").await;
+    let unused = node.session("unused").await;
     let (holder, fence) = node.hold("held").await;
     let acquire = |lock: &str| {
         let path = format!("/v1/locks/{lock}/acquire");
@@ -32,7 +33,7 @@ async fn each_request_of_a_batch_has_its_own_response() {
         acquire("b%2Fc"),
         { "path": "/v1/locks/held/release", "body": wrong_fence },
         { "method": "GET", "path": "/v1/locks/held" },
-        { "method": "DELETE", "path": format!("/v1/sessions/{holder}") },
+        { "method": "DELETE", "path": format!("/v1/sessions/{unused}") },
         { "path": "/v1/locks/a/acquire", "body": { "unknown": 5 } },
     ]);
     let responses = send(&node, requests).await;

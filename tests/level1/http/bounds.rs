@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::node::{Node, Options, POLL_WINDOW};
 use super::raw::{Response, TIMEOUT, raw, read};
+use crate::support::clock::ignore_pauses;
 
 fn short_timeouts() -> Options {
     Options {
@@ -86,6 +87,7 @@ async fn incomplete_body_is_malformed() {
 
 #[tokio::test]
 async fn connection_is_reused_and_closed_when_idle() {
+    ignore_pauses();
     let node = node_with_short_timeouts().await;
     let mut stream = TcpStream::connect(node.at).await.unwrap();
     for _ in 0..3 {

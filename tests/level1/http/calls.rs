@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use lockring_core::{SessionId, TokenId};
+
 use super::node::Node;
 use super::raw::{raw, request};
 
@@ -76,18 +78,16 @@ async fn several_sessions_are_renewed_with_one_result_each() {
 #[tokio::test]
 async fn concurrent_renewals_share_a_command() {
     let node = Node::alone().await;
-    let mut paths = Vec::new();
+    let mut sessions = Vec::new();
     for _ in 0..20 {
-        paths.push(format!("/v1/sessions/{}/renew", node.session("many").await));
+        sessions.push(SessionId::parse(&node.session("many").await).unwrap());
     }
-    let renewals = paths.iter().map(|path| node.post(path, ""));
-    let mut revisions = BTreeSet::new();
-    for answer in futures_util::future::join_all(renewals).await {
-        answer.success(200);
-        revisions.insert(answer.revision());
-    }
-    // If each renewal were a command of its own, there would be 20 revisions.
-    assert!(revisions.len() <= 10, "{revisions:?}");
+    // HTTP requests would reach the service one at a time. These calls all start before any other
+    // task runs.
+    let renew = |session| node.service.renew(TokenId::default(), session);
+    let renewed = futures_util::future::try_join_all(sessions.chunks(1).map(renew)).await;
+    let revisions: BTreeSet<_> = renewed.unwrap().iter().map(|it| it.revision).collect();
+    assert_eq!(revisions.len(), 1, "{revisions:?}");
     node.stop().await;
 }
 

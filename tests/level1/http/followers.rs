@@ -2,20 +2,26 @@
 
 use std::time::Duration;
 
+use jepsen_lite::wait_for;
 use lockring::network::Memory;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::node::{Node, Options, POLL_WINDOW};
-use super::raw::{read, request};
+use super::raw::{TIMEOUT, read, request};
 use super::stream::Stream;
+use crate::support::clock::ignore_pauses;
 
 /// Three nodes: the leader and the followers.
 async fn three() -> (Node, Node, Node) {
     let network = Memory::new();
     let of = |id| Node::of(id, &[1, 2, 3], &network, Options::default(), POLL_WINDOW);
     let (one, two, three) = tokio::join!(of(1), of(2), of(3));
+    for node in [&one, &two, &three] {
+        let is_ready = async || (node.get("/readyz").await.status == 200).then_some(());
+        wait_for("readiness", TIMEOUT, is_ready).await.unwrap();
+    }
     tokio::select! {
         () = one.wait_until_leader() => (one, two, three),
         () = two.wait_until_leader() => (two, one, three),
@@ -25,6 +31,7 @@ async fn three() -> (Node, Node, Node) {
 
 #[tokio::test]
 async fn follower_serves_requests_and_names_the_leader() {
+    ignore_pauses();
     let (leader, one, two) = three().await;
     let lease = one.post("/v1/locks/f/acquire", "").await;
     let granted = lease.success(200);
@@ -55,6 +62,7 @@ async fn follower_serves_requests_and_names_the_leader() {
 
 #[tokio::test]
 async fn every_node_shows_which_node_is_down() {
+    ignore_pauses();
     let (leader, one, two) = three().await;
     two.stop().await;
     for node in [&leader, &one] {
@@ -97,6 +105,7 @@ async fn clients_of_different_nodes_share_a_queue() {
 
 #[tokio::test]
 async fn follower_warns_of_an_expiring_session_in_time() {
+    ignore_pauses();
     let (leader, one, two) = three().await;
     let opened = one.post("/v1/sessions", r#"{"ttl_ms":6000}"#).await;
     let session = opened.success(201)["session"].as_str().unwrap().to_owned();

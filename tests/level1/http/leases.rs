@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::node::Node;
 use super::raw::{raw, request};
 use super::stream::Stream;
+use crate::support::clock::ignore_pauses;
 
 async fn acquire(node: &Node, lock: &str, body: &Value) -> super::raw::Response {
     let path = format!("/v1/locks/{lock}/acquire");
@@ -127,6 +128,7 @@ async fn value_is_shown_until_it_is_replaced() {
 
 #[tokio::test]
 async fn revoked_lease_ends_when_its_session_would_have_expired() {
+    ignore_pauses();
     let node = Node::alone().await;
     let opened = node.post("/v1/sessions", r#"{"ttl_ms":5000}"#).await;
     let session = opened.success(201)["session"].clone();

@@ -25,6 +25,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::raw::{Response, raw, request};
+use crate::support::ELECTION_MS;
 
 /// The default time until a node answers a waiting request with status 202.
 pub(crate) const POLL_WINDOW: Duration = Duration::from_secs(25);
@@ -122,6 +123,7 @@ impl Node {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("history");
         let raft_settings = RaftSettings {
+            election_ms: ELECTION_MS,
             idempotency_window: u32::try_from(history_options.events_max).unwrap_or(u32::MAX),
             ..RaftSettings::default()
         };

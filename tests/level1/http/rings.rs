@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use super::node::Node;
 use super::raw::TIMEOUT;
 use super::stream::Stream;
+use crate::support::clock::ignore_pauses;
 use crate::support::lockring_command;
 
 const RING: &str = "/v1/rings/cache";
@@ -162,6 +163,7 @@ async fn late_drain_does_not_affect_a_member_that_has_joined_again() {
 
 #[tokio::test]
 async fn member_is_lost_with_its_session_and_returns_with_a_new_one() {
+    ignore_pauses();
     let node = Node::alone().await;
     let opened = node.post("/v1/sessions", r#"{"ttl_ms":3000}"#).await;
     let opened = opened.success(201);

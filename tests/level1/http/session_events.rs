@@ -1,9 +1,10 @@
 //! Event streams of sessions.
 
-use std::time::{Duration, Instant};
+use tokio::time::{Duration, Instant};
 
 use super::node::Node;
 use super::stream::{Event, Stream};
+use crate::support::clock::ignore_pauses;
 
 async fn watch(node: &Node, session: &str, query: &str) -> Stream {
     let path = format!("/v1/sessions/{session}/events{query}");
@@ -67,6 +68,7 @@ async fn stream_has_only_the_events_of_its_session() {
 
 #[tokio::test]
 async fn session_without_renewals_gets_a_warning_and_then_loses_its_leases() {
+    ignore_pauses();
     let node = Node::alone().await;
     let opened = node.post("/v1/sessions", r#"{"ttl_ms":3000}"#).await;
     let session = opened.success(201)["session"].as_str().unwrap().to_owned();
@@ -87,6 +89,7 @@ async fn session_without_renewals_gets_a_warning_and_then_loses_its_leases() {
 
 #[tokio::test]
 async fn session_gets_another_warning_after_a_renewal() {
+    ignore_pauses();
     let node = Node::alone().await;
     let opened = node.post("/v1/sessions", r#"{"ttl_ms":6000}"#).await;
     let session = opened.success(201)["session"].as_str().unwrap().to_owned();
@@ -101,6 +104,7 @@ async fn session_gets_another_warning_after_a_renewal() {
 
 #[tokio::test]
 async fn renewal_delays_the_warning() {
+    ignore_pauses();
     let node = Node::alone().await;
     let opened = node.post("/v1/sessions", r#"{"ttl_ms":6000}"#).await;
     let session = opened.success(201)["session"].as_str().unwrap().to_owned();

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::node::{Node, Options, POLL_WINDOW};
 use super::raw::{Response, raw, read, request};
+use crate::support::clock::ignore_pauses;
 use lockring::network::Memory;
 use lockring::service::{IdempotencyKey, Polling, Proposer, new_session_id};
 use lockring_core::{
@@ -166,6 +167,7 @@ async fn short_call_does_not_end_a_longer_wait_of_its_session() {
 
 #[tokio::test]
 async fn wait_ends_although_the_majority_is_lost() {
+    ignore_pauses();
     let network = Memory::new();
     let start = |id| Node::of(id, &[1, 2], &network, Options::default(), POLL_WINDOW);
     let (one, two) = tokio::join!(start(1), start(2));

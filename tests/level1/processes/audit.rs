@@ -5,12 +5,12 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options, wait_for};
+use jepsen_lite::{Cluster, wait_for};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{lockring_command, metrics, snippets};
+use crate::support::{cluster_options, lockring_command, metrics, snippets};
 
 const SECURITY: &str = include_str!("../../../docs/security/audit-log.md");
 
@@ -26,8 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a node that writes an audit log.
 async fn start(sections: &str, filter: &str) -> Cluster {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
+    let mut options = cluster_options(1);
     options.sections = sections.to_owned();
     options.environment = [("AUDIT_LOG", "{dir}/audit"), ("LOG", filter)]
         .map(|(name, value)| (format!("LOCKRING_{name}"), value.to_owned()))

@@ -9,7 +9,7 @@ use lockring_client::{Client, Error, LockRequest, LostCause, Mode, Notice};
 use tokio::time::timeout;
 
 use crate::support::calls::LONG;
-use crate::support::{one_node, three_nodes};
+use crate::support::{follower_url, one_node, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,7 +34,7 @@ async fn wait_settled(client: &Client, lock: &str, holders: usize) {
 #[tokio::test]
 async fn dropped_acquire_leaves_no_waiter_and_no_lease() {
     let cluster = three_nodes().await;
-    let client = client(&cluster);
+    let client = Client::new([follower_url(&cluster).await]).unwrap();
     for round in 0..12 {
         let guard = lock(&client, "db").await.unwrap();
         let delay = Duration::from_millis(round * 4);
@@ -64,7 +64,7 @@ async fn dropped_acquire_leaves_no_waiter_and_no_lease() {
 #[tokio::test]
 async fn holder_is_notified_of_break_revoke_and_session_end() {
     let cluster = three_nodes().await;
-    let client = client(&cluster);
+    let client = Client::new([follower_url(&cluster).await]).unwrap();
     let broken = lock(&client, "one").follow_events().await;
     let revoked = lock(&client, "two").follow_events().await;
     let broken = broken.unwrap();
@@ -108,7 +108,7 @@ async fn holder_is_notified_of_break_revoke_and_session_end() {
 
 #[tokio::test]
 async fn holder_detects_the_end_of_its_maximum_hold_time() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let client = client(&cluster);
     let mut hold = Duration::from_millis(400);
     let guard = loop {

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::calls::Caller;
-use crate::support::{lockring_command, one_node, three_nodes};
+use crate::support::{follower_url, lockring_command, one_node, three_nodes};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -106,7 +106,7 @@ fn closed_output_is_not_a_failure() {
 
 #[tokio::test]
 async fn acquire_supports_all_modes_and_several_locks() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let one = session(&cluster).await;
     let two = session(&cluster).await;
     for session in [&one, &two] {
@@ -174,7 +174,7 @@ async fn lookup_in_a_mistyped_ring_fails() {
 
 #[tokio::test]
 async fn history_and_watch_show_a_broken_lease() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     // Start with the first event, because the process may connect late.
     let mut watch = Running::start(&cluster, "watch db/ --json --after 0");
     let session = session(&cluster).await;
@@ -256,7 +256,7 @@ async fn history_shows_the_most_recent_events_unless_a_start_is_given() {
 
 #[tokio::test]
 async fn command_is_stopped_when_its_lock_is_revoked() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let files = tempfile::tempdir().unwrap();
     let exec = |file: &str, script: &str| {
         // In the script, `$0` is the path of the file.
@@ -299,7 +299,7 @@ async fn command_is_stopped_when_its_lock_is_revoked() {
 
 #[tokio::test]
 async fn election_leader_resigns_on_request() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let vacant = run(&cluster, "election show scheduler").await;
     assert_eq!(vacant, ("no leader\n".to_owned(), 6));
     let vacant = run(&cluster, "election show scheduler --json").await;
@@ -341,15 +341,18 @@ async fn election_leader_resigns_on_request() {
 }
 
 #[tokio::test]
-async fn operator_ends_a_session() {
+async fn operator_ends_a_session_through_a_follower() {
     let cluster = three_nodes().await;
+    let follower = follower_url(&cluster).await;
+    let at_follower = |arguments| format!("{arguments} --endpoints {follower}");
     let session = session(&cluster).await;
-    json_of(&cluster, &format!("acquire job --session {session}")).await;
-    let arguments = format!("session close {} --reason stolen", &session[..8]);
-    let closed = json_of(&cluster, &arguments).await;
+    let acquire = at_follower(format!("acquire job --session {session}"));
+    json_of(&cluster, &acquire).await;
+    let close = at_follower(format!("session close {} --reason stolen", &session[..8]));
+    let closed = json_of(&cluster, &close).await;
     assert_eq!(closed["released"][0]["lock"], "job");
-    let (_, code) = run(&cluster, &format!("session renew {session}")).await;
-    assert_eq!(code, 4);
+    let renew = at_follower(format!("session renew {session}"));
+    assert_eq!(run(&cluster, &renew).await.1, 4);
 }
 
 #[tokio::test]

@@ -7,14 +7,14 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::support::calls::Caller;
-use crate::support::{three_nodes, with_sections};
+use crate::support::{one_node, one_node_with};
 
 const CONNECTIONS: usize = 3_000;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn thousands_of_idle_connections_do_not_block_requests() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let leader = cluster.leader().await.unwrap();
     let api = cluster.api(leader);
     let mut connections = Vec::new();
@@ -55,7 +55,7 @@ async fn clients_cannot_exhaust_the_open_file_limit_of_a_node() {
 
 #[tokio::test]
 async fn connections_above_the_limit_are_rejected_until_others_close() {
-    let cluster = with_sections("[limits]\nconnections_max = 20\n").await;
+    let cluster = one_node_with("[limits]\nconnections_max = 20\n").await;
     let api = cluster.api(1);
     let mut connections = Vec::new();
     for _ in 0..20 {

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::support::calls::{Caller, LONG};
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{cluster_options, lockring_command, three_nodes_with_fast_elections};
 
 /// A client that does not notice the fault waits for at least the 25 s after which a node answers a
 /// waiting request. The simulation checks that clients learn of a change in 5 s.
@@ -25,14 +25,15 @@ const TOLD_WITHIN: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LOCKS: [&str; 4] = ["acquired", "executed", "elected", "called"];
 
-/// Nodes whose connections go through proxies.
+/// Starts three nodes that have fast elections and whose connections go through proxies.
 async fn proxied_nodes() -> Cluster {
     let options = Options {
         wiring: Wiring::Proxied {
             workers: 0,
             spares: 0,
         },
-        ..Options::new(env!("CARGO_BIN_EXE_lockring"))
+        election_ms: None,
+        ..cluster_options(3)
     };
     Cluster::start(options).await.unwrap()
 }
@@ -210,7 +211,7 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
 
 #[tokio::test]
 async fn clients_of_a_paused_node_continue_elsewhere() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let leader = cluster.leader().await.unwrap();
     let others = cluster.others(leader);
     let there = others.iter().map(|id| cluster.api(*id).url().to_owned());
@@ -228,7 +229,7 @@ async fn clients_of_a_paused_node_continue_elsewhere() {
 /// Regression test: after an outage that was longer than the TTL, every `exec --wait` had given up.
 #[tokio::test]
 async fn exec_still_waits_after_a_long_outage() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let caller = Caller::of(&cluster);
     let session = caller.open("holder").await;
     let held = caller.acquire(&session, "job", 0).await;

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::supervisor::{Exec, acquire_after_end, pid_in};
 use crate::support::calls::Caller;
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, one_node, three_nodes};
 
 /// Longer than [`acquire_after_end`] waits for the lock.
 const TTL: &str = "10m";
@@ -50,7 +50,7 @@ pub(crate) async fn kill_both(exec: &mut Exec) -> Pid {
 
 #[tokio::test]
 async fn supervisor_frees_the_lock_of_a_killed_exec() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let mut exec = Exec::start(&cluster, TTL, COMMAND);
     let command = pid_in(&exec.file("itself")).await;
     exec.process.kill().unwrap();
@@ -81,7 +81,7 @@ async fn reaper_frees_the_lock_when_all_processes_are_dead() {
 
 #[tokio::test]
 async fn program_gets_its_own_lock_after_a_crash() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let mut exec = Exec::start(&cluster, TTL, COMMAND);
     kill_both(&mut exec).await;
     let mut again = Exec::start(&cluster, TTL, "exit 7");

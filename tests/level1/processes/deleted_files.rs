@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options, short_or_thorough, wait_for};
+use jepsen_lite::{Cluster, short_or_thorough, wait_for};
 use lockring::storage::IdentityFile;
 use lockring::storage::disk::RealDisk;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::support::calls::{Caller, Granted};
-use crate::support::lockring_command;
+use crate::support::{lockring_command, one_node_with};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -37,10 +37,7 @@ enum Start {
 
 impl StoppedNode {
     async fn new() -> Self {
-        let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-        options.nodes = 1;
-        options.sections = "[snapshots]\nevery_entries = 80\n".to_owned();
-        let mut cluster = Cluster::start(options).await.unwrap();
+        let mut cluster = one_node_with("[snapshots]\nevery_entries = 80\n").await;
         let data = cluster.data_dir(1);
         let caller = Caller::of(&cluster);
         let session = caller.open("holder").await;

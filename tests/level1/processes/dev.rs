@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use jepsen_lite::{Api, wait_for};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::supervisor::is_running;
 use crate::support::calls::{despite_elections, fresh_key};
 use crate::support::{base_port, lockring_command};
 
@@ -70,16 +71,22 @@ impl Dev {
             .await
             .unwrap()
             .unwrap();
-        let gone = async || {
-            pids.iter()
-                .all(|pid| test_kill_process(*pid).is_err())
-                .then_some(())
-        };
+        let gone = async || (!pids.iter().any(|pid| is_running(*pid))).then_some(());
         wait_for("the end of all nodes", TIMEOUT, gone)
             .await
             .unwrap();
         ended.code()
     }
+}
+
+/// Acquires the lock `demo`, and returns the fencing token.
+async fn acquire(api: &Api) -> u64 {
+    let path = "/v1/locks/demo/acquire";
+    let key = fresh_key();
+    let body = json!({"ttl_ms": 600_000});
+    let request = async || api.post_idempotent(path, &key, body.clone()).await;
+    let granted = despite_elections(request).await.expect(200).unwrap();
+    granted["fence"].as_u64().unwrap()
 }
 
 async fn holder_fence(api: &Api) -> Option<u64> {
@@ -110,19 +117,19 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
         assert_eq!(name, "lockring\n");
     }
 
-    // The nodes must serve requests as soon as the line is printed, so these requests are not
-    // repeated.
-    let body = serde_json::json!({"ttl_ms": 60_000});
-    let granted = dev
-        .api(2)
-        .post("/v1/locks/demo/acquire", body)
-        .await
-        .unwrap();
-    let granted = granted.expect(200).unwrap();
-    let lock = dev.api(1).get("/v1/locks/demo").await.unwrap();
-    let lock = lock.expect(200).unwrap();
-    assert_eq!(lock["holders"][0]["fence"], granted["fence"]);
+    let fence = acquire(&dev.api(2)).await;
+    assert_eq!(holder_fence(&dev.api(1)).await, Some(fence));
 
+    assert_eq!(dev.end(Signal::INT).await, Some(0));
+}
+
+/// `dev` has the default `election_ms`, so an election could fail the request in a larger cluster.
+#[tokio::test]
+async fn first_request_after_the_ready_line_succeeds() {
+    let dev = Dev::start(base_port(), &["--ephemeral", "--nodes", "1"]);
+    let api = dev.api(0);
+    let granted = api.post("/v1/locks/demo/acquire", json!({})).await;
+    granted.unwrap().expect(200).unwrap();
     assert_eq!(dev.end(Signal::INT).await, Some(0));
 }
 
@@ -132,10 +139,7 @@ async fn nodes_stop_without_a_leadership_transfer_and_keep_their_locks() {
     let arguments = ["--data-dir", directory.path().to_str().unwrap()];
     let base = base_port();
     let dev = Dev::start(base, &arguments);
-    let body = serde_json::json!({"ttl_ms": 600_000});
-    let (api, path, key) = (dev.api(0), "/v1/locks/demo/acquire", fresh_key());
-    let acquire = async || api.post_idempotent(path, &key, body.clone()).await;
-    let granted = despite_elections(acquire).await.expect(200).unwrap();
+    let fence = acquire(&dev.api(0)).await;
     assert_eq!(dev.end(Signal::INT).await, Some(0));
     for id in 1..=3 {
         let log = directory.path().join(format!("node-{id}.log"));
@@ -145,7 +149,7 @@ async fn nodes_stop_without_a_leadership_transfer_and_keep_their_locks() {
         assert!(!log.contains("leadership"), "{log}");
     }
     let dev = Dev::start(base, &arguments);
-    assert_eq!(holder_fence(&dev.api(0)).await, granted["fence"].as_u64());
+    assert_eq!(holder_fence(&dev.api(0)).await, Some(fence));
     assert_eq!(dev.end(Signal::TERM).await, Some(0));
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use jepsen_lite::{Cluster, wait_for};
 
 use crate::support::calls::Caller;
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, one_node, three_nodes, three_nodes_with_fast_elections};
 
 fn lockring(arguments: &[&str]) -> Output {
     let mut command = lockring_command();
@@ -47,7 +47,7 @@ async fn add_other_nodes(cluster: &mut Cluster, survivor: u64) {
 
 #[tokio::test]
 async fn remaining_node_continues_after_recover() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let caller = Caller::of(&cluster);
     let session = caller.open("holder").await;
     let held = caller.acquire(&session, "held", 0).await;
@@ -244,7 +244,7 @@ async fn running_cluster_is_not_replaced_by_a_new_one() {
 
 #[tokio::test]
 async fn corrupt_backup_is_rejected() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = one_node().await;
     let backup = cluster.dir().join("backup");
     let path = backup.display().to_string();
     let url = cluster.endpoints().join(",");

@@ -2,11 +2,11 @@
 
 use crate::support::calls::Caller;
 use crate::support::event_streams::{STREAMS, Streams};
-use crate::support::three_nodes;
+use crate::support::one_node;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousand_streams_deliver_while_locks_are_granted() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let leader = cluster.leader().await.unwrap();
     let mut streams = Streams::open(&cluster, leader, "").await;
     let caller = Caller::of(&cluster);

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::support::three_nodes;
+use crate::support::{one_node, three_nodes};
 
 #[expect(
     dead_code,
@@ -65,7 +65,7 @@ fn client(cluster: &Cluster) -> Client {
 
 #[tokio::test]
 async fn cron_job_runs_once_per_period() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let directory = tempfile::tempdir().unwrap();
     let ran = AtomicU32::new(0);
     let start = async |period: &str| {
@@ -91,7 +91,7 @@ async fn cron_job_runs_once_per_period() {
 
 #[tokio::test]
 async fn only_one_candidate_leads_at_a_time() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let leading = Arc::new(Mutex::new(()));
     let lead = |address: &'static str| {
         let leading = leading.clone();
@@ -122,7 +122,7 @@ async fn only_one_candidate_leads_at_a_time() {
 
 #[tokio::test]
 async fn permits_limit_concurrent_workers() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let working = Arc::new(AtomicU32::new(0));
     let most = Arc::new(AtomicU32::new(0));
     let task = {
@@ -156,7 +156,7 @@ async fn permits_limit_concurrent_workers() {
 
 #[tokio::test]
 async fn batch_jobs_in_opposite_orders_lose_no_updates() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let accounts: Arc<[AtomicU64]> = [1_000, 1_000, 1_000].map(AtomicU64::new).into();
     let job = |owner: &'static str, steps: Vec<batch_job::Transfer>| {
         let accounts = accounts.clone();

@@ -10,7 +10,9 @@ use jepsen_lite::{Cluster, isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::support::calls::{Caller, nth_grant};
-use crate::support::{lockring_command, one_node, three_nodes};
+use crate::support::{
+    follower_url, lockring_command, one_node, three_nodes, three_nodes_with_fast_elections,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -20,14 +22,17 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// In the script, `$0` is the file. The exit codes from 120 to 127 are listed in
 /// `lockring exec --help`.
 fn exec(cluster: &Cluster, arguments: &[&str], script: &str, file: &Path) -> Command {
+    exec_at(&cluster.endpoints().join(","), arguments, script, file)
+}
+
+fn exec_at(endpoints: &str, arguments: &[&str], script: &str, file: &Path) -> Command {
     let mut command = lockring_command();
     command.args(["exec", "job"]);
     if !arguments.contains(&"--ttl") {
         command.args(["--ttl", "10m"]);
     }
     command
-        .arg("--endpoints")
-        .arg(cluster.endpoints().join(","))
+        .args(["--endpoints", endpoints])
         .args(arguments)
         .args(["--", "sh", "-c", script])
         .arg(file)
@@ -79,12 +84,13 @@ async fn wait_ended(process: Pid) {
 #[tokio::test]
 async fn command_gets_its_lease_and_exec_returns_its_exit_code() {
     let cluster = three_nodes().await;
+    let follower = follower_url(&cluster).await;
     let caller = Caller::of(&cluster);
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
     let script = "echo \"$LOCKRING_LOCK $LOCKRING_FENCE $LOCKRING_SESSION\" > \"$0\"; exit 7";
     assert_eq!(
-        run(exec(&cluster, &[], script, &file)).await.code(),
+        run(exec_at(&follower, &[], script, &file)).await.code(),
         Some(7)
     );
     let output = written(&file).await;
@@ -94,10 +100,10 @@ async fn command_gets_its_lease_and_exec_returns_its_exit_code() {
     assert_eq!(words[2].len(), 32);
     assert_eq!(caller.lock("job").await["state"], "free");
 
-    let by_signal = run(exec(&cluster, &[], "kill -9 $$", &file)).await;
+    let by_signal = run(exec_at(&follower, &[], "kill -9 $$", &file)).await;
     assert_eq!(by_signal.code(), Some(128 + 9));
     // With this `PATH`, `sh` is not found.
-    let mut missing = exec(&cluster, &[], "", &file);
+    let mut missing = exec_at(&follower, &[], "", &file);
     missing.env("PATH", "/nowhere");
     assert_eq!(run(missing).await.code(), Some(127));
 }
@@ -168,7 +174,7 @@ async fn command_does_not_inherit_the_index_of_another_lease() {
 
 #[tokio::test]
 async fn errors_of_exec_have_their_own_exit_codes() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let caller = Caller::of(&cluster);
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
@@ -268,7 +274,7 @@ async fn exec_dies_of_sigint_if_its_command_does() {
 
 #[tokio::test]
 async fn signals_are_forwarded_to_the_command() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
     let script = "trap 'exit 33' TERM; echo ready > \"$0\"; while :; do sleep 0.05; done";
@@ -280,7 +286,7 @@ async fn signals_are_forwarded_to_the_command() {
 
 #[tokio::test]
 async fn command_ignores_the_signals_that_exec_ignores() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let files = tempfile::tempdir().unwrap();
     let exec = exec(&cluster, &[], "kill -HUP $$; exit 7", files.path());
     // `nohup` ignores SIGHUP, and some daemons ignore SIGCHLD.
@@ -294,7 +300,7 @@ async fn command_ignores_the_signals_that_exec_ignores() {
 
 #[tokio::test]
 async fn exec_ends_with_its_command_if_sigchld_is_blocked() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let files = tempfile::tempdir().unwrap();
     let exec = exec(&cluster, &[], "exit 7", files.path());
     // Processes inherit the blocked signals of their parents.
@@ -306,7 +312,7 @@ async fn exec_ends_with_its_command_if_sigchld_is_blocked() {
 
 #[tokio::test]
 async fn command_runs_after_the_program_file_was_deleted() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let caller = Caller::of(&cluster);
     let session = caller.open("holder").await;
     let held = caller.acquire(&session, "job", 0).await;
@@ -325,7 +331,7 @@ async fn command_runs_after_the_program_file_was_deleted() {
 
 #[tokio::test]
 async fn command_is_killed_when_exec_is_killed() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
     let script = "echo $$ > \"$0\"; exec sleep 600";
@@ -341,7 +347,7 @@ async fn command_is_killed_when_exec_is_killed() {
 
 #[tokio::test]
 async fn command_is_killed_before_its_lease_expires_if_all_nodes_are_killed() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
     // The command ignores SIGTERM.

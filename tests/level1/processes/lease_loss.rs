@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::support::calls::LONG;
-use crate::support::three_nodes;
+use crate::support::one_node;
 
 /// A process with this environment variable is a holder. The variable has the endpoints, the lock,
 /// and the file for the report.
@@ -39,7 +39,7 @@ async fn holder_detects_the_loss_before_the_next_grant() {
     if let Ok(arguments) = std::env::var(HOLDER) {
         return hold(&arguments).await;
     }
-    let mut cluster = three_nodes().await;
+    let mut cluster = one_node().await;
     for round in 0..3 {
         pause_holders(&cluster, round).await;
     }

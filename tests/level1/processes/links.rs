@@ -5,6 +5,8 @@ use std::time::Duration;
 use jepsen_lite::link::{End, Flow};
 use jepsen_lite::{Api, Cluster, Options, Wiring, wait_for};
 
+use crate::support::cluster_options;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn proxied() -> Options {
@@ -13,7 +15,8 @@ fn proxied() -> Options {
             workers: 1,
             spares: 0,
         },
-        ..Options::new(env!("CARGO_BIN_EXE_lockring"))
+        election_ms: None,
+        ..cluster_options(3)
     }
 }
 

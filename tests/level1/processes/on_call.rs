@@ -13,7 +13,7 @@ use super::commands::run;
 use super::dead_holders::{COMMAND, Reaper, kill_both};
 use super::supervisor::{Exec, pid_in};
 use crate::support::calls::{Caller, fresh_key};
-use crate::support::{snippets, three_nodes};
+use crate::support::{one_node, snippets, three_nodes_with_fast_elections};
 
 const PAGE: &str = include_str!("../../../docs/operations/inspecting-locks.md");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ async fn explained(cluster: &Cluster, fence: u64, cause: &str) -> String {
 
 #[tokio::test]
 async fn why_tells_the_causes_of_lost_locks_apart_on_every_node() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let caller = Caller::of(&cluster);
 
     let reaper = Reaper::start(&cluster);
@@ -85,7 +85,7 @@ async fn why_tells_the_causes_of_lost_locks_apart_on_every_node() {
 
 #[tokio::test]
 async fn answers_name_the_right_redis_client() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let send = async |name: &str, command: &str| {
         let mut node = TcpStream::connect(cluster.redis(1)).await.unwrap();
         let request = format!("CLIENT SETNAME {name}\r\n{command}\r\nQUIT\r\n");
@@ -116,7 +116,7 @@ async fn answers_name_the_right_redis_client() {
 
 #[tokio::test]
 async fn commands_for_whoever_is_on_call_work() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let caller = Caller::of(&cluster);
     let body = json!({"owner": "worker-7/4711", "ttl_ms": 600_000, "max_hold_ms": 1});
     caller

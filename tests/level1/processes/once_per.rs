@@ -8,7 +8,7 @@ use jepsen_lite::Cluster;
 
 use super::commands::run;
 use crate::support::calls::Caller;
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, one_node, three_nodes};
 
 fn exec(cluster: &Cluster, arguments: &[&str], script: &str) -> Output {
     lockring_command()
@@ -51,7 +51,7 @@ async fn passed_ms(cluster: &Cluster) -> u64 {
 
 #[tokio::test]
 async fn next_period_begins_with_the_start_of_the_last_run() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let slow = exec(&cluster, &["--once-per", "1h"], "sleep 5");
     assert!(slow.status.success());
     let passed_ms = passed_ms(&cluster).await;
@@ -60,7 +60,7 @@ async fn next_period_begins_with_the_start_of_the_last_run() {
 
 #[tokio::test]
 async fn exec_can_wait_for_the_next_period() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let period = ["--once-per", "3s", "--wait", "1m"];
     assert!(exec(&cluster, &period, "true").status.success());
     assert_eq!(exec(&cluster, &period, "exit 7").status.code(), Some(7));
@@ -81,7 +81,7 @@ async fn job_runs_on_time_if_the_leader_changes_after_a_quiet_time() {
 
 #[tokio::test]
 async fn exec_does_not_wait_for_the_next_period_without_the_wait_option() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let period = ["--once-per", "1h"];
     assert!(exec(&cluster, &period, "true").status.success());
     // The job has run in this period, so `exec` succeeds and does not run the command.
@@ -92,7 +92,7 @@ async fn exec_does_not_wait_for_the_next_period_without_the_wait_option() {
 
 #[tokio::test]
 async fn commands_say_how_long_the_lock_stays_delayed() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let first = exec(&cluster, &["--once-per", "20h"], "true");
     assert!(first.status.success());
     let refused = exec(&cluster, &[], "true");
@@ -104,7 +104,7 @@ async fn commands_say_how_long_the_lock_stays_delayed() {
 
 #[tokio::test]
 async fn lock_of_a_periodic_job_is_free_within_a_minute_after_a_break() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let first = exec(&cluster, &["--once-per", "20h"], "true");
     assert!(first.status.success());
     let (output, code) = run(&cluster, "break job --reason again").await;
@@ -121,7 +121,7 @@ async fn lock_of_a_periodic_job_is_free_within_a_minute_after_a_break() {
 /// Regression test: the retry said that it was too early, and exited with 0.
 #[tokio::test]
 async fn retry_of_a_killed_job_fails_during_the_lock_delay() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let options = ["--once-per", "20h", "--lock-delay", "1m"];
     assert_eq!(
         exec(&cluster, &options, "kill -9 $$").status.code(),

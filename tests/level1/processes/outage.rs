@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jepsen_lite::{ReservedPort, wait_for};
 
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, three_nodes, three_nodes_with_fast_elections};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -26,7 +26,7 @@ fn failure(process: Child) -> (Option<i32>, String) {
 
 #[tokio::test]
 async fn log_shows_when_the_majority_is_lost_and_when_it_is_back() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
     let logged = async |text: &str| {
@@ -45,7 +45,7 @@ async fn log_shows_when_the_majority_is_lost_and_when_it_is_back() {
 
 #[tokio::test]
 async fn failed_calls_say_why_the_cluster_is_unavailable() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
     let urls = cluster.endpoints().join(",");
@@ -71,7 +71,7 @@ async fn failed_calls_say_why_the_cluster_is_unavailable() {
 
 #[tokio::test]
 async fn reason_why_a_node_cannot_be_reached_is_shown() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     for id in [2, 3] {
         cluster.kill(id).unwrap();
         cluster.set_variable(id, "LOCKRING_SECRET", &format!("secret-of-node-{id}"));
@@ -90,7 +90,7 @@ async fn reason_why_a_node_cannot_be_reached_is_shown() {
 
 #[tokio::test]
 async fn change_of_members_without_a_majority_is_refused() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
     let urls = cluster.endpoints().join(",");

@@ -4,13 +4,14 @@
 
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options};
+use jepsen_lite::Cluster;
 
 use crate::support::calls::Caller;
+use crate::support::cluster_options;
 
 #[tokio::test]
 async fn panic_in_apply_stops_the_node_and_is_logged() {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut options = cluster_options(3);
     let plant = ("LOCKRING_PLANT".to_owned(), "panic-in-apply".to_owned());
     options.environment.push(plant);
     let mut cluster = Cluster::start(options).await.unwrap();

@@ -9,11 +9,11 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::support::calls::{Caller, Granted};
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, one_node, three_nodes};
 
 #[tokio::test]
 async fn paused_holder_is_rejected_after_its_lease_has_expired() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let caller = Caller::of(&cluster);
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
@@ -83,7 +83,7 @@ async fn paused_holder_is_rejected_after_its_lease_has_expired() {
 async fn paused_node_does_not_report_a_lease_that_has_ended() {
     let path = "/v1/locks/late/acquire";
     let mut cluster = three_nodes().await;
-    let follower = cluster.others(cluster.leader().await.unwrap())[0];
+    let follower = cluster.follower().await.unwrap();
     let caller = Caller::of_nodes(&cluster, cluster.others(follower));
     let held = caller.post(path, "first", json!({"ttl_ms": 600_000})).await;
     let held = held.expect(200).unwrap();

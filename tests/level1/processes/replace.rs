@@ -3,14 +3,13 @@
 //! With its old identity, a node without its data would be a voter that has lost its vote and its
 //! log, and two leaders could be elected. So it is rejected, and must join again as a new node.
 
-use std::fs;
 use std::time::Duration;
 
-use jepsen_lite::{Api, ApiResponse, Cluster, Options, wait_for};
+use jepsen_lite::{Api, ApiResponse, Cluster, wait_for};
 use serde_json::{Value, json};
 
 use crate::support::calls::{Caller, despite_elections};
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{cluster_options, lockring_command, one_node, three_nodes};
 
 #[tokio::test]
 async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
@@ -53,9 +52,7 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
 
 #[tokio::test]
 async fn cluster_that_began_with_one_node_is_not_created_again() {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = one_node().await;
     for _ in 0..2 {
         let id = cluster.start_another().unwrap();
         let api = cluster.api(id);
@@ -153,21 +150,11 @@ async fn first_response(api: &Api) -> ApiResponse {
         .unwrap()
 }
 
-/// Restarts the nodes with a secret, and with more settings in `[cluster]`.
+/// Starts three nodes with a secret, and with additional settings in `[cluster]`.
 async fn with_secret(settings: &str) -> Cluster {
-    let mut cluster = three_nodes().await;
-    for id in 1..=3 {
-        cluster.kill(id).unwrap();
-        let config = fs::read_to_string(cluster.config_path(id)).unwrap();
-        let section = format!("[cluster]\nsecret = 'sixteen letters!'\n{settings}\n");
-        let config = config.replace("[cluster]\n", &section);
-        fs::write(cluster.config_path(id), config).unwrap();
-    }
-    (1..=3).for_each(|id| cluster.restart(id).unwrap());
-    for id in 1..=3 {
-        cluster.wait_ready(id).await.unwrap();
-    }
-    cluster
+    let mut options = cluster_options(3);
+    options.cluster = format!("secret = 'sixteen letters!'\n{settings}");
+    Cluster::start(options).await.unwrap()
 }
 
 fn lose_disk(cluster: &mut Cluster, id: u64) {
@@ -205,9 +192,7 @@ async fn empty_member_stays_out_if_auto_replace_is_off_or_the_secret_is_optional
 
 #[tokio::test]
 async fn add_waits_for_a_member_instead_of_believing_an_empty_node() {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = one_node().await;
     let id = cluster.start_another().unwrap();
     let member = cluster.api(1);
     let new = cluster.api(id);

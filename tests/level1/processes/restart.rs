@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use crate::support::calls::{Caller, LONG_MS};
-use crate::support::three_nodes;
+use crate::support::{three_nodes, three_nodes_with_fast_elections};
 
 #[tokio::test]
 async fn acknowledged_grants_survive_a_crash_of_all_nodes() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let caller = Caller::of(&cluster);
     let session = caller.open("holder").await;
     let mut leases = Vec::new();

@@ -1,12 +1,12 @@
 //! A node needs entries that are no longer in the log.
 
 use crate::support::calls::Caller;
-use crate::support::with_sections;
+use crate::support::three_nodes_with;
 
 #[tokio::test]
 async fn node_that_needs_deleted_entries_catches_up_by_snapshot() {
     let small = "[snapshots]\nevery_entries = 60\n";
-    let mut cluster = with_sections(small).await;
+    let mut cluster = three_nodes_with(small).await;
     let leader = cluster.leader().await.unwrap();
     let stopped = cluster.others(leader)[0];
     let caller = Caller::of_nodes(&cluster, cluster.others(stopped));

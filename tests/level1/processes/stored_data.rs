@@ -7,19 +7,16 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options, wait_for};
+use jepsen_lite::{Cluster, wait_for};
 use serde_json::json;
 
 use crate::support::calls::{Caller, nth_grant};
-use crate::support::{lockring_command, snippets};
+use crate::support::{lockring_command, one_node_with, snippets};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn one_node() -> Cluster {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
-    options.sections = "[snapshots]\nevery_entries = 10\n".to_owned();
-    Cluster::start(options).await.unwrap()
+async fn start_node() -> Cluster {
+    one_node_with("[snapshots]\nevery_entries = 10\n").await
 }
 
 /// Runs a command in the folder of a version. `$data` is the data directory of the node.
@@ -36,7 +33,7 @@ fn run(cluster: &Cluster, folder: &Path, command: &str) {
 
 /// Writes the data and a backup of a node that has a held lock, a ring and some history.
 async fn write(folder: &Path) {
-    let mut cluster = one_node().await;
+    let mut cluster = start_node().await;
     let caller = Caller::of(&cluster);
     let session = caller.open("holder").await;
     let first = caller.acquire(&session, "held", 0).await;
@@ -87,7 +84,7 @@ async fn data_in_earlier_formats_can_be_opened() {
     let versions = fs::read_to_string(formats.join("versions.txt")).unwrap();
     for version in versions.lines() {
         let folder = formats.join(version);
-        let mut cluster = one_node().await;
+        let mut cluster = start_node().await;
         cluster.kill(1).unwrap();
         cluster.wipe(1).unwrap();
         let unpack = "mkdir $data; tar -xJf data.tar.xz -C $data";

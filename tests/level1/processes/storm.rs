@@ -7,15 +7,15 @@ use lockring_client::Client;
 use lockring_client::wire::LocksQuery;
 
 use crate::support::calls::Caller;
+use crate::support::one_node;
 use crate::support::storm::hold_all;
-use crate::support::three_nodes;
 
 /// The test fails if no lease has ended for this long.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn ten_thousand_leases_expire_while_other_clients_continue() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let client = Client::new(cluster.endpoints()).unwrap();
     let other = Caller::of(&cluster);
     let session = other.open("other").await;

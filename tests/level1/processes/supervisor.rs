@@ -17,7 +17,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::calls::{Caller, Granted, nth_grant};
-use crate::support::{one_node, three_nodes};
+use crate::support::{one_node, three_nodes_with_fast_elections};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -132,7 +132,8 @@ fn cpu_ticks(stat: &str) -> u64 {
     times.map(|ticks| ticks.parse::<u64>().unwrap()).sum()
 }
 
-fn is_running(pid: Pid) -> bool {
+/// A zombie does not count as running. It can remain forever if process 1 does not reap orphans.
+pub(crate) fn is_running(pid: Pid) -> bool {
     state(pid).is_some_and(|state| !['Z', 'X'].contains(&state))
 }
 
@@ -158,7 +159,7 @@ pub(crate) async fn acquire_after_end(caller: &Caller, pids: &[Pid]) -> Granted 
 
 #[tokio::test]
 async fn command_of_a_paused_exec_is_killed() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let mut exec = Exec::start(&cluster, "5s", STUBBORN);
     let all = exec.all().await;
     kill_process(exec.pid(), Signal::STOP).unwrap();
@@ -170,7 +171,7 @@ async fn command_of_a_paused_exec_is_killed() {
 
 #[tokio::test]
 async fn command_of_a_killed_exec_may_clean_up_and_is_killed() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let script = "cd \"$0\"; trap 'sleep 1; cat /proc/$PPID/stat > cleaned; exit' TERM; \
                   echo $$ > itself.new; mv itself.new itself; while :; do sleep 0.05; done";
     let mut cleaning = Exec::start(&cluster, "10m", script);
@@ -181,7 +182,7 @@ async fn command_of_a_killed_exec_may_clean_up_and_is_killed() {
     let stat = std::fs::read_to_string(cleaning.file("cleaned")).unwrap();
     assert!(cpu_ticks(&stat) < 30, "{stat}");
 
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let mut stubborn = Exec::start(&cluster, "5s", STUBBORN);
     let all = stubborn.all().await;
     stubborn.process.kill().unwrap();
@@ -190,7 +191,7 @@ async fn command_of_a_killed_exec_may_clean_up_and_is_killed() {
 
 #[tokio::test]
 async fn command_is_killed_before_the_next_grant_if_all_nodes_are_paused() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let mut exec = Exec::start(&cluster, "5s", STUBBORN);
     let all = exec.all().await;
     for id in cluster.ids() {
@@ -206,7 +207,7 @@ async fn command_is_killed_before_the_next_grant_if_all_nodes_are_paused() {
 
 #[tokio::test]
 async fn command_continues_after_a_leader_failure() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let mut exec = Exec::start(&cluster, "10s", "echo > \"$0/begun\"; sleep 12; exit 7");
     let begun = exec.file("begun");
     let begun = async || begun.exists().then_some(());
@@ -221,7 +222,7 @@ async fn command_continues_after_a_leader_failure() {
 /// holder.
 #[tokio::test]
 async fn revoked_command_is_killed_before_the_next_grant_if_a_node_is_paused() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = three_nodes_with_fast_elections().await;
     let mut exec = Exec::start(&cluster, "10s", STUBBORN);
     let all = exec.all().await;
     // The client prefers the leader, so that node has the event stream.
@@ -237,7 +238,7 @@ async fn revoked_command_is_killed_before_the_next_grant_if_a_node_is_paused() {
 
 #[tokio::test]
 async fn command_is_killed_when_the_supervisor_is_killed() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let mut exec = Exec::start(&cluster, "10m", STUBBORN);
     let all = exec.all().await;
     kill_process(exec.supervisor().await, Signal::KILL).unwrap();
@@ -249,7 +250,7 @@ async fn command_is_killed_when_the_supervisor_is_killed() {
 
 #[tokio::test]
 async fn command_of_a_paused_supervisor_is_killed_in_time() {
-    let mut cluster = three_nodes().await;
+    let mut cluster = one_node().await;
     let mut exec = Exec::start(&cluster, "5s", STUBBORN);
     let all = exec.all().await;
     kill_process(exec.supervisor().await, Signal::STOP).unwrap();
@@ -267,7 +268,7 @@ async fn command_of_a_paused_supervisor_is_killed_in_time() {
 
 #[tokio::test]
 async fn background_processes_are_killed_before_the_release() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let script = "cd \"$0\"; \
         sh -c 'echo $$ > near.new; mv near.new near; exec sleep 600' & \
         setsid sh -c 'echo $$ > far.new; mv far.new far; exec sleep 600' & \
@@ -289,7 +290,7 @@ fn leaving_behind(script: &str) -> String {
 /// Regression test: `tee >(gzip >out)` left a broken file.
 #[tokio::test]
 async fn descendant_may_finish_after_the_command() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let mut exec = Exec::start(&cluster, "10m", &leaving_behind("sleep 0.1; : > out"));
     assert_eq!(exec.ended().await.code(), Some(7));
     assert!(exec.file("out").exists());
@@ -535,7 +536,7 @@ async fn waiter_that_is_terminated_as_it_is_granted_the_lock_releases_it() {
 /// Regression test: a restarted daemon was killed in silence, and messages were written in pieces.
 #[tokio::test]
 async fn killed_daemon_is_named_in_one_write() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     // Each write is a datagram.
     let (messages, stderr) = UnixDatagram::pair().unwrap();
     let output = crate::support::lockring_command()
@@ -557,7 +558,7 @@ async fn killed_daemon_is_named_in_one_write() {
 
 #[tokio::test]
 async fn terminal_stop_and_continue_apply_to_exec_and_its_command() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     // The shell replaces itself with `sleep`. If it started a child instead, it could be stopped
     // while it forks, and would show another state than `T`.
     let script = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 5";
@@ -572,7 +573,7 @@ async fn terminal_stop_and_continue_apply_to_exec_and_its_command() {
 
 #[tokio::test]
 async fn paused_command_can_be_terminated() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let script = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; kill -STOP $$";
     let mut exec = Exec::start(&cluster, "10m", script);
     let itself = pid_in(&exec.file("itself")).await;
@@ -583,7 +584,7 @@ async fn paused_command_can_be_terminated() {
 
 #[tokio::test]
 async fn all_signals_that_can_be_caught_are_forwarded() {
-    let cluster = three_nodes().await;
+    let cluster = one_node().await;
     let script = "cd \"$0\"; \
         for s in HUP INT QUIT USR1 USR2; do trap \"echo $s >> received\" $s; done; \
         trap 'exit 33' TERM; echo $$ > itself.new; mv itself.new itself; \

@@ -6,14 +6,14 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::{Duration, SystemTime};
 
-use jepsen_lite::{Api, Cluster, Options};
+use jepsen_lite::{Api, Cluster};
 use rcgen::{CertificateParams, Issuer, KeyPair};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
 use crate::support::calls::{LONG_MS, despite_elections, fresh_key};
-use crate::support::lockring_command;
+use crate::support::{cluster_options, lockring_command};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const WORKER: &str = "token-of-a-worker";
@@ -51,12 +51,12 @@ impl Authority {
         )
     }
 
-    async fn three_nodes(&self) -> Cluster {
-        self.three_nodes_for(&self.pem).await
+    async fn start(&self, nodes: u64) -> Cluster {
+        self.start_for(nodes, &self.pem).await
     }
 
-    /// Three nodes, and clients that trust these CAs.
-    async fn three_nodes_for(&self, trusted: &str) -> Cluster {
+    /// Starts a cluster whose clients trust these CAs.
+    async fn start_for(&self, nodes: u64, trusted: &str) -> Cluster {
         let token = |token: &str, permissions: &str| {
             let digits = Sha256::digest(token.as_bytes());
             let sha256: String = digits.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -64,7 +64,7 @@ impl Authority {
                 "[[tokens]]\nname = {token:?}\nsha256 = {sha256:?}\npermissions = {permissions}\n"
             )
         };
-        let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+        let mut options = cluster_options(nodes);
         options.sections = [
             self.section(),
             token(WATCHER, r#"["read"]"#) + "certificate = 'watcher'\n",
@@ -91,7 +91,7 @@ async fn acquire(api: &Api, lock: &str) -> (u16, Value) {
 #[tokio::test]
 async fn cluster_with_tls_and_tokens_serves_only_allowed_requests() {
     let ours = Authority::new();
-    let cluster = ours.three_nodes().await;
+    let cluster = ours.start(3).await;
     for id in cluster.ids() {
         let api = cluster.api(id);
         let lock = format!("job-{id}");
@@ -160,7 +160,7 @@ fn secret_of_random_bytes_is_rejected() {
 #[tokio::test]
 async fn running_cluster_with_tls_is_not_replaced_by_a_new_one() {
     let ours = Authority::new();
-    let mut cluster = ours.three_nodes().await;
+    let mut cluster = ours.start(3).await;
     cluster.kill(1).unwrap();
     let refused = lockring_command()
         .args(["recover", "--yes", "--data-dir"])
@@ -187,7 +187,7 @@ fn lockring(cluster: &Cluster, dir: &Path, subcommand: &[&str], options: &[&str]
 #[tokio::test]
 async fn command_line_uses_the_given_ca_and_token() {
     let ours = Authority::new();
-    let cluster = ours.three_nodes().await;
+    let cluster = ours.start(1).await;
     let dir = ours.files.path();
     std::fs::write(dir.join("theirs.pem"), Authority::new().pem).unwrap();
     let run = |subcommand: &[&str], options: &[&str]| lockring(&cluster, dir, subcommand, options);
@@ -235,7 +235,7 @@ async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
     let old = Authority::new();
     let new = Authority::new();
     let both = format!("{}{}", old.pem, new.pem);
-    let mut cluster = old.three_nodes_for(&both).await;
+    let mut cluster = old.start_for(3, &both).await;
     let ids: Vec<u64> = cluster.ids().collect();
     // Replaces all files in one step, as Kubernetes does with a mounted secret.
     let dir = old.files.path();
@@ -287,7 +287,7 @@ async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
 #[tokio::test]
 async fn tokens_and_certificates_are_replaced_without_a_restart() {
     let ours = Authority::new();
-    let cluster = ours.three_nodes().await;
+    let cluster = ours.start(3).await;
     let api = cluster.api(1);
     let worker = api.with_token(WORKER);
     assert_eq!(acquire(&worker, "before").await.0, 200);
@@ -350,7 +350,7 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
 #[tokio::test]
 async fn certificate_is_loaded_when_it_becomes_valid() {
     let ours = Authority::new();
-    let cluster = ours.three_nodes().await;
+    let cluster = ours.start(1).await;
     let path = |name| ours.files.path().join(name);
     let key = |name| KeyPair::from_pem(&std::fs::read_to_string(path(name)).unwrap()).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&ours.pem, key("ca.key")).unwrap();
@@ -370,7 +370,7 @@ async fn certificate_is_loaded_when_it_becomes_valid() {
 #[tokio::test]
 async fn node_restarts_before_the_file_of_a_new_token_exists() {
     let ours = Authority::new();
-    let mut cluster = ours.three_nodes().await;
+    let mut cluster = ours.start(1).await;
     let path = cluster.config_path(1);
     let file = ours.files.path().join("new");
     let new = format!("[[tokens]]\nname = 'new'\nfile = {file:?}\npermissions = ['lock']\n");

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::cluster_options;
 use axum::Router;
 use axum::body::Bytes;
 use axum::routing::post;
-use jepsen_lite::{Cluster, Options, wait_for};
+use jepsen_lite::{Cluster, wait_for};
 use rustls::ServerConfig;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -42,11 +43,11 @@ async fn request_to_a_follower_is_one_trace() {
     let routes = Router::new().route("/v1/traces", post(collect));
     tokio::spawn(async move { axum::serve(listener, routes).await });
 
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut options = cluster_options(3);
     let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT".to_owned(), collector);
     options.environment.push(endpoint);
     let cluster = Cluster::start(options).await.unwrap();
-    let follower = cluster.others(cluster.leader().await.unwrap())[0];
+    let follower = cluster.follower().await.unwrap();
 
     let api = cluster.api(follower);
     let mut stream = TcpStream::connect(api.address()).await.unwrap();
@@ -72,8 +73,7 @@ async fn request_to_a_follower_is_one_trace() {
 
 /// Starts one node with this collector and these further variables.
 async fn node_with(collector: &str, more: &[(&str, &str)]) -> Cluster {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
+    let mut options = cluster_options(1);
     let all = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector),
         ("OTEL_BSP_SCHEDULE_DELAY", "100"),

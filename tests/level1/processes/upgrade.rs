@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options, isolated_command, wait_for};
+use jepsen_lite::{Cluster, isolated_command, wait_for};
 use lockring_client::Client;
 
 use crate::support::calls::LONG;
-use crate::support::metrics;
+use crate::support::{cluster_options, metrics};
 
 /// The feature level that a node uses.
 async fn level(cluster: &Cluster, id: u64) -> Option<String> {
@@ -37,7 +37,9 @@ async fn restart_with(cluster: &mut Cluster, id: u64, binary: &str, plant: &str)
 
 #[tokio::test]
 async fn clients_do_not_notice_a_rolling_upgrade() {
-    let mut cluster = Cluster::start(Options::new(old())).await.unwrap();
+    let mut options = cluster_options(3);
+    options.binary = old().into();
+    let mut cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.endpoints()).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let done = Arc::new(AtomicU64::new(0));

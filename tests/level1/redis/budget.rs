@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::commands::connect_with;
-use crate::support::metrics;
+use crate::support;
 use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
 /// As Redisson does, this marks the release, so that a repeated request is recognized.
@@ -26,17 +26,15 @@ const RELEASE: &str = r"
 async fn with_quotas(quotas: &str) -> (Nodes, Api) {
     let rights = r#"permissions = ["read", "lock"]"#;
     let sections = token("a", &format!("{rights}\n{quotas}")) + &token("b", rights);
-    let nodes = Nodes::with_sections(&sections).await;
+    let nodes = Nodes::one_with(&sections).await;
     let api = nodes.cluster.api(1).with_token("a");
     (nodes, api)
 }
 
 /// A metric of the token `a`.
 async fn metric(api: &Api, name: &str) -> u64 {
-    let text = metrics(api.url()).await;
-    let name = format!("lockring_token_{name}{{token=\"a\"}} ");
-    let value = text.lines().find_map(|line| line.strip_prefix(&name));
-    value.expect(&text).parse().unwrap()
+    let name = format!("lockring_token_{name}{{token=\"a\"}}");
+    support::metric(api.url(), &name).await
 }
 
 /// Regression test: the state had no limit in bytes.

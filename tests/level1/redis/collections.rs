@@ -15,7 +15,7 @@ const LOCK: &str = r"
 
 #[tokio::test]
 async fn fence_changes_only_with_the_holder() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     let lock = Script::new(LOCK);
     let lock = async |holder: &str| -> Value {
@@ -40,7 +40,7 @@ async fn fence_changes_only_with_the_holder() {
 
 #[tokio::test]
 async fn lock_in_another_form_is_held_by_others() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     for hold in ["SET a token", "HSET a one 1", "ZADD a 1 one", "SADD a one"] {
         let is_text = hold.starts_with("SET");
@@ -83,7 +83,7 @@ const ACQUIRE_PERMIT: &str = r"
 
 #[tokio::test]
 async fn semaphore_has_as_many_holders_as_permits() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     let acquire = Script::new(ACQUIRE_PERMIT);
     for (holder, expected) in [("one", 1), ("two", 1), ("three", 0)] {
@@ -99,7 +99,7 @@ async fn semaphore_has_as_many_holders_as_permits() {
 
 #[tokio::test]
 async fn changes_of_a_collection_at_the_same_time_are_all_made() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut counting = Vec::new();
     for id in [1, 2, 3] {
         let mut client = nodes.connect(id).await;
@@ -122,7 +122,7 @@ async fn changes_of_a_collection_at_the_same_time_are_all_made() {
 
 #[tokio::test]
 async fn fencing_counter_never_falls() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     let mut newest = 0;
     for _ in 0..3 {
@@ -147,7 +147,7 @@ async fn fencing_counter_never_falls() {
 
 #[tokio::test]
 async fn large_collections_are_refused() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     let add = format!("SADD s{}", " member".repeat(3_000));
     assert!(send(&mut client, &add).await.is_err());
@@ -159,7 +159,7 @@ async fn large_collections_are_refused() {
 
 #[tokio::test]
 async fn version_3_of_the_protocol_has_scores_and_sets() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let url = format!("redis://127.0.0.1:{}/?protocol=resp3", nodes.port(1));
     let mut client = connect(&url).await;
     let text = |text: &str| Value::BulkString(text.as_bytes().to_vec());
@@ -177,9 +177,9 @@ async fn version_3_of_the_protocol_has_scores_and_sets() {
 
 #[tokio::test]
 async fn keys_of_other_databases_are_other_locks() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut zero = nodes.connect(1).await;
-    let mut five = connect(&format!("redis://127.0.0.1:{}/5", nodes.port(2))).await;
+    let mut five = connect(&format!("redis://127.0.0.1:{}/5", nodes.port(1))).await;
     for client in [&mut zero, &mut five] {
         assert_eq!(send(client, "SET a t NX").await, Ok(Value::Okay));
     }
@@ -188,7 +188,7 @@ async fn keys_of_other_databases_are_other_locks() {
 
 #[tokio::test]
 async fn all_keys_are_listed_in_parts() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     for nth in 0..25 {
         let set = format!("SET a{nth} t");
@@ -216,7 +216,7 @@ async fn all_keys_are_listed_in_parts() {
 /// Regression test: one request with a pattern of 1 MB stopped a node for minutes.
 #[tokio::test]
 async fn long_pattern_is_refused() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     send(&mut client, "SET a t").await.unwrap();
     let mut scan = async |bytes: usize| -> redis::RedisResult<(String, Vec<String>)> {

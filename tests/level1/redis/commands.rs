@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options, wait_for};
+use jepsen_lite::wait_for;
 use redis::{ErrorKind, Value, cmd};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::redis::{Nodes, TIMEOUT, connect, send, token};
+use crate::support::{cluster_options, metric};
 
 type Connection = redis::aio::MultiplexedConnection;
 
@@ -42,7 +43,7 @@ async fn get(nodes: &Nodes, path: &str) -> Json {
 
 #[tokio::test]
 async fn key_is_a_lock_with_a_token_and_an_expiry() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(2).await;
     let ok = Value::Okay;
     let nil = Value::Nil;
@@ -97,7 +98,7 @@ async fn key_is_a_lock_with_a_token_and_an_expiry() {
 
 #[tokio::test]
 async fn key_can_have_a_shorter_or_longer_ttl_than_a_session() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(2).await;
     check(&mut client, &[("SET a t PX 20", Value::Okay)]).await;
     let left = send(&mut client, "PTTL a").await;
@@ -114,11 +115,9 @@ async fn key_can_have_a_shorter_or_longer_ttl_than_a_session() {
 
 #[tokio::test]
 async fn expiry_has_the_limit_of_the_cluster() {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
+    let mut options = cluster_options(1);
     options.cluster = "ttl_ms_max = 60000".to_owned();
-    let cluster = Cluster::start(options).await.unwrap();
-    let nodes = Nodes { cluster };
+    let nodes = Nodes::start(options).await;
     let commands = b"SET a t PX 60001\r\nSET a t\r\nSET a t PX 60000\r\nQUIT\r\n";
     let replies = raw(nodes.port(1), commands).await;
     let expected = "-ERR invalid expire time: must be at most 60000 ms\r\n\
@@ -128,7 +127,7 @@ async fn expiry_has_the_limit_of_the_cluster() {
 
 #[tokio::test]
 async fn redis_clients_and_http_clients_exclude_each_other() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     send(&mut client, "CLIENT SETNAME worker-1").await.unwrap();
     send(&mut client, "SET job token NX PX 60000")
@@ -176,7 +175,7 @@ async fn redis_clients_and_http_clients_exclude_each_other() {
 
 #[tokio::test]
 async fn requests_that_arrive_together_run_in_order_for_each_key() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut stream = TcpStream::connect(("127.0.0.1", nodes.port(2)))
         .await
         .unwrap();
@@ -199,28 +198,38 @@ async fn requests_that_arrive_together_run_in_order_for_each_key() {
     assert_eq!(replies, expected);
 }
 
+/// Concurrent commands can share a log entry, whereas sequential commands need one entry each.
 #[tokio::test]
-async fn callers_that_share_a_connection_share_the_entries_of_the_log() {
-    let nodes = Nodes::start().await;
-    let client = nodes.connect(1).await;
-    let set = async |key: usize| {
-        let reply = send(&mut client.clone(), &format!("SET k{key} token")).await;
-        assert_eq!(reply, Ok(Value::Okay));
+async fn commands_of_one_connection_are_proposed_concurrently() {
+    const COMMANDS: u64 = 32;
+    let mut nodes = Nodes::three().await;
+    let leader = nodes.cluster.leader().await.unwrap();
+    let api = nodes.cluster.api(leader);
+    let proposals = async || metric(api.url(), "lockring_proposals_total").await;
+    let before = proposals().await;
+
+    // No command can be committed while the followers are paused.
+    let followers = nodes.cluster.others(leader);
+    for id in &followers {
+        nodes.cluster.pause(*id).unwrap();
+    }
+    let sets = (0..COMMANDS).map(|key| format!("SET k{key} token\r\n"));
+    let requests = sets.collect::<String>() + "QUIT\r\n";
+    let port = nodes.port(leader);
+    let resume = async {
+        let are_proposed = async || (proposals().await >= before + COMMANDS).then_some(());
+        wait_for("proposals", TIMEOUT, are_proposed).await.unwrap();
+        for id in &followers {
+            nodes.cluster.resume(*id).unwrap();
+        }
     };
-    let entries = async || {
-        let cluster = get(&nodes, "/v1/cluster").await;
-        // The index of the newest log entry that node 1 has stored.
-        cluster["nodes"][0]["matched"].as_u64().unwrap()
-    };
-    let before = entries().await;
-    futures_util::future::join_all((0..256).map(set)).await;
-    let count = entries().await - before;
-    assert!(count < 100, "{count}");
+    let (replies, ()) = tokio::join!(raw(port, requests.as_bytes()), resume);
+    assert_eq!(replies, "+OK\r\n".repeat(COMMANDS as usize + 1));
 }
 
 #[tokio::test]
 async fn handshake_and_errors_are_like_those_of_redis() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let url = format!("redis://127.0.0.1:{}/0?protocol=resp3", nodes.port(1));
     let mut client = connect(&url).await;
 
@@ -294,7 +303,7 @@ pub(crate) async fn raw(port: u16, bytes: &[u8]) -> String {
 
 #[tokio::test]
 async fn web_page_cannot_send_commands() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let port = nodes.port(1);
     let post = b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET a evil NX\r\n";
     assert_eq!(raw(port, post).await, "");
@@ -307,7 +316,7 @@ async fn web_page_cannot_send_commands() {
 
 #[tokio::test]
 async fn pipelined_commands_are_answered_in_order() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut commands = String::new();
     for n in 0..200 {
         commands += &format!("SET p{n} t NX PX 60000\r\nGET p{n}\r\n");
@@ -324,7 +333,7 @@ pub(crate) async fn connect_with(token: &str, port: u16) -> Connection {
 async fn removed_token_is_rejected_on_open_connections() {
     let rights = r#"permissions = ["read", "lock"]"#;
     let sections = token("kept", rights) + &token("removed", rights);
-    let nodes = Nodes::with_sections(&sections).await;
+    let nodes = Nodes::one_with(&sections).await;
     let mut kept = connect_with("kept", nodes.port(1)).await;
     let removed = connect_with("removed", nodes.port(1)).await;
     check(&mut removed.clone(), &[("GET a", Value::Nil)]).await;
@@ -359,7 +368,7 @@ async fn tokens_of_tenants_protect_their_locks() {
         ),
         token("ops", r#"permissions = ["read", "lock", "operate"]"#),
     ];
-    let nodes = Nodes::with_sections(&sections.concat()).await;
+    let nodes = Nodes::one_with(&sections.concat()).await;
     let port = nodes.port(1);
     let reply = raw(port, b"GET a\r\nQUIT\r\n").await;
     assert!(reply.starts_with("-NOAUTH"), "{reply}");
@@ -394,7 +403,7 @@ async fn tokens_of_tenants_protect_their_locks() {
 
 #[tokio::test]
 async fn revoked_lock_cannot_be_extended() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(2).await;
     check(&mut client, &[("SET a t NX PX 60000", Value::Okay)]).await;
     let revoke = json!({"reason": "maintenance", "deadline_ms": 0});
@@ -423,7 +432,7 @@ async fn revoked_lock_cannot_be_extended() {
 
 #[tokio::test]
 async fn lock_survives_its_leader() {
-    let mut nodes = Nodes::start().await;
+    let mut nodes = Nodes::three().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let other = nodes.cluster.others(leader)[0];
     let mut client = nodes.connect(other).await;

@@ -25,7 +25,7 @@ async fn named(nodes: &Nodes, id: u64) -> Option<u16> {
 /// Regression test: the node closed the connections at once, and dropped what it had received.
 #[tokio::test]
 async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let clients = join_all((0..8).map(|_| nodes.connect(leader))).await;
     let mut other = nodes.connect(nodes.cluster.others(leader)[0]).await;
@@ -64,11 +64,12 @@ async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
 /// Regression test: without a leader, nodes named the dead one.
 #[tokio::test]
 async fn node_names_a_live_node_or_none() {
-    let mut nodes = Nodes::start().await;
+    let mut nodes = Nodes::three().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let others = nodes.cluster.others(leader);
     let dead = nodes.port(leader);
-    assert_eq!(named(&nodes, others[0]).await, Some(dead));
+    let is_named = async || named(&nodes, others[0]).await.filter(|port| *port == dead);
+    wait_for("the leader", TIMEOUT, is_named).await.unwrap();
     // There can be no new leader.
     nodes.cluster.kill(others[1]).unwrap();
     nodes.cluster.kill(leader).unwrap();
@@ -87,7 +88,7 @@ async fn node_names_a_live_node_or_none() {
 
 #[tokio::test]
 async fn new_subscriber_gets_the_last_wake_up_but_no_other_message() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     let long = format!("redisson_lock__channel:{{{}}}", "n".repeat(600));
     send(&mut client, "SET permits 3").await.unwrap();
@@ -116,7 +117,7 @@ async fn new_subscriber_gets_the_last_wake_up_but_no_other_message() {
 /// released the locks whose replies were on their way.
 #[tokio::test]
 async fn node_that_stops_lets_redisson_release_but_not_acquire() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     let holder = "690107be-8301-479e-9fc1-ae7c90221600:69";
     let mut run = async |script: &str, lock: u32, holder: &str| {

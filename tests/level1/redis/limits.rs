@@ -5,24 +5,16 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use jepsen_lite::{Cluster, Options, wait_for};
+use jepsen_lite::wait_for;
 use redis::aio::MultiplexedConnection;
 use redis::{Value, cmd};
 use serde_json::json;
 
 use super::commands::connect_with;
-use crate::support::metrics;
 use crate::support::redis::{Nodes, TIMEOUT, send, token};
+use crate::support::{self, metrics};
 
 const REFUSED: &str = "lockring_redis_refused_scripts_total";
-
-async fn one_node(sections: &str) -> Nodes {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
-    options.sections = sections.to_owned();
-    let cluster = Cluster::start(options).await.unwrap();
-    Nodes { cluster }
-}
 
 async fn run(
     client: &MultiplexedConnection,
@@ -44,16 +36,13 @@ async fn ms_left(client: &MultiplexedConnection, key: &str) -> i64 {
         .unwrap()
 }
 
-async fn metric(nodes: &Nodes, name: &str) -> f64 {
-    let metrics = metrics(nodes.cluster.api(1).url()).await;
-    let mut lines = metrics.lines();
-    let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.unwrap().parse().unwrap()
+async fn metric(nodes: &Nodes, name: &str) -> u64 {
+    support::metric(nodes.cluster.api(1).url(), name).await
 }
 
 #[tokio::test]
 async fn hundred_fenced_locks_with_the_longest_names_are_renewed_together() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     let client = nodes.connect(1).await;
     let names: Vec<_> = (0..100).map(|nth| format!("{nth:01000}")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
@@ -71,7 +60,7 @@ async fn hundred_fenced_locks_with_the_longest_names_are_renewed_together() {
 /// Regression test: such a request was committed in parts.
 #[tokio::test]
 async fn request_with_too_many_keys_changes_none() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     let client = nodes.connect(1).await;
     let fill = "for i = ARGV[1], ARGV[1] + 255 do redis.call('set', i, 't') end";
     for first in (1..3_000).step_by(256) {
@@ -86,7 +75,7 @@ async fn request_with_too_many_keys_changes_none() {
 /// Regression test: a writer got in beside a reader whose renewal kept losing.
 #[tokio::test]
 async fn locks_of_redisson_whose_holders_share_a_key_are_refused() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     for fields in [
         "mode read me 1",
@@ -165,19 +154,19 @@ async fn renewal_that_waits_behind_other_requests_warns() {
 /// Regression test: each request ran again until it won, so a long one might never commit.
 #[tokio::test]
 async fn requests_for_the_same_key_need_one_proposal_each() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     let clients = join_all((0..32).map(|_| nodes.connect(1))).await;
     let before = metric(&nodes, "lockring_proposals_total").await;
     let count = async |mut client| send(&mut client, "HINCRBY h n 1").await.unwrap();
     join_all(clients.into_iter().map(count)).await;
     let proposals = metric(&nodes, "lockring_proposals_total").await - before;
-    assert!(proposals < 40.0, "{proposals}");
+    assert!(proposals < 40, "{proposals}");
 }
 
 /// Regression test: the digest of a key of a megabyte kept a thread that serves clients.
 #[tokio::test]
 async fn all_commands_have_the_same_limit_for_keys_and_channels() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     for line in [
         "GET #",
         "MGET a #",
@@ -199,7 +188,7 @@ async fn all_commands_have_the_same_limit_for_keys_and_channels() {
 
 #[tokio::test]
 async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     let client = nodes.connect(1).await;
     let longest = "n".repeat(1024);
     let too_long = "n".repeat(1025);
@@ -211,13 +200,13 @@ async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
     for script in [acquire, release] {
         assert_eq!(run(&client, script, &[&longest], 0).await, Ok(Value::Nil));
     }
-    assert!(metric(&nodes, REFUSED).await < 1.0);
+    assert_eq!(metric(&nodes, REFUSED).await, 0);
 
     let wait = "for i = 1, ARGV[1] do redis.call('rpush', KEYS[1], i) end";
     run(&client, wait, &["document"], 1024).await.unwrap();
     let error = run(&client, wait, &["document"], 1).await.unwrap_err();
     assert!(error.contains("at most 1024 items"), "{error}");
-    assert!(metric(&nodes, REFUSED).await >= 1.0);
+    assert!(metric(&nodes, REFUSED).await >= 1);
     let has_warned = async || {
         let log = nodes.cluster.log_tail(1);
         (log.contains("Redis request rejected or delayed") && log.contains("document"))
@@ -230,7 +219,7 @@ async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
 #[tokio::test]
 async fn counter_of_a_fenced_lock_lives_a_minute_longer_than_its_lock() {
     let rights = r#"permissions = ["read", "lock"]"#;
-    let nodes = one_node(&(token("one", rights) + &token("two", rights))).await;
+    let nodes = Nodes::one_with(&(token("one", rights) + &token("two", rights))).await;
     let acquire = "local token = redis.call('incr', KEYS[2]) redis.call('hset', KEYS[1], 'me', 1) \
         redis.call('pexpire', KEYS[1], ARGV[1]) return token";
     let keys @ [_, counter] = ["order/7", "redisson_lock_token:{order/7}"];
@@ -247,18 +236,18 @@ async fn counter_of_a_fenced_lock_lives_a_minute_longer_than_its_lock() {
 
 #[tokio::test]
 async fn flush_needs_a_setting_and_a_permission_and_spares_other_locks() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     let error = send(&mut nodes.connect(1).await, "FLUSHDB")
         .await
         .unwrap_err();
     assert!(error.to_string().contains("redis_flush"), "{error}");
 
     let worker = token("worker", r#"permissions = ["read", "lock"]"#);
-    let nodes = one_node(&worker).await;
+    let nodes = Nodes::one_with(&worker).await;
     let error = send(&mut connect_with("worker", nodes.port(1)).await, "FLUSHALL").await;
     assert_eq!(error.unwrap_err().code(), Some("NOPERM"));
 
-    let nodes = one_node("redis_flush = true").await;
+    let nodes = Nodes::one_with("redis_flush = true").await;
     let mut client = nodes.connect(1).await;
     let api = nodes.cluster.api(1);
     let held = api
@@ -276,7 +265,7 @@ async fn flush_needs_a_setting_and_a_permission_and_spares_other_locks() {
 /// Regression test: a script could choose the random numbers of other clients.
 #[tokio::test]
 async fn seed_of_a_script_ends_with_its_run() {
-    let nodes = one_node("").await;
+    let nodes = Nodes::one().await;
     let client = nodes.connect(1).await;
     let script = "local next = math.random(2^30) math.randomseed(7) return next";
     let mut numbers = Vec::new();

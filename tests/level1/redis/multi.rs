@@ -22,7 +22,7 @@ async fn replies(nodes: &Nodes, requests: &str) -> String {
 
 #[tokio::test]
 async fn holder_releases_a_key_that_it_watches() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let release = "SET a t; WATCH a; GET a; MULTI; DEL a; EXEC; EXISTS a";
     let expected = "+OK +OK $1 t +OK +QUEUED *1 :1 :0 +OK";
     assert_eq!(replies(&nodes, release).await, expected);
@@ -37,7 +37,7 @@ async fn holder_releases_a_key_that_it_watches() {
 
 #[tokio::test]
 async fn transaction_that_cannot_run_completely_has_no_effect() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     for (requests, expected) in [
         // The watched key has changed.
         (
@@ -75,7 +75,7 @@ async fn transaction_that_cannot_run_completely_has_no_effect() {
 
 #[tokio::test]
 async fn another_client_can_change_a_watched_key() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut one = nodes.connect(1).await;
     let mut other = nodes.connect(2).await;
     let queued = Value::SimpleString("QUEUED".into());

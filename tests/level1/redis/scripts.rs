@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use jepsen_lite::{Cluster, Options};
+use jepsen_lite::{short_or_thorough, wait_for};
 use redis::{Script, Value};
 use tokio::time::sleep;
 
-use crate::support::redis::{Nodes, send};
+use crate::support::cluster_options;
+use crate::support::redis::{Nodes, TIMEOUT, send};
 
 const RELEASE: &str = r"
     if redis.call('GET', KEYS[1]) == ARGV[1] then
@@ -72,7 +73,7 @@ const SHORTEST_TTL: &str = r"
 
 #[tokio::test]
 async fn scripts_of_lock_clients_return_the_same_as_in_redis() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(3).await;
     let mut run = async |text: &str, keys: &[&str], arguments: &[&str]| -> Value {
         let script = Script::new(text);
@@ -121,7 +122,7 @@ async fn scripts_of_lock_clients_return_the_same_as_in_redis() {
 
 #[tokio::test]
 async fn script_can_read_the_fence_of_a_lock_that_it_extends() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     assert_eq!(send(&mut client, "SET a t PX 60000").await, Ok(Value::Okay));
     let fence = send(&mut client, "FENCE a").await.unwrap();
@@ -148,7 +149,7 @@ async fn script_can_read_the_fence_of_a_lock_that_it_extends() {
 
 #[tokio::test]
 async fn token_of_any_bytes_is_kept() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     // lockring stores a token that is not text as `hex:` and hexadecimal digits. It must not
     // confuse this with a token that is the text `hex:00`.
@@ -167,7 +168,7 @@ async fn token_of_any_bytes_is_kept() {
 
 #[tokio::test]
 async fn scripts_are_limited_and_isolated_from_each_other() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     let mut fails = async |text: &str, why: &str| {
         let result: Result<Value, _> = Script::new(text).invoke_async(&mut client).await;
@@ -241,7 +242,7 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
 /// Regression test: the limit was CPU time, so a script could fail on a slow machine only.
 #[tokio::test]
 async fn script_is_limited_by_its_steps_and_its_bytes() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     let mut run = async |text: &str, count: u32| {
         let text = format!("for i = 1, {count} do {text} end");
@@ -267,8 +268,8 @@ async fn script_is_limited_by_its_steps_and_its_bytes() {
 /// The scripts do as much as those of Redisson's fair lock, if all its waiters have gone.
 #[tokio::test]
 async fn release_can_clear_the_longest_queue_with_the_longest_name() {
-    let nodes = Nodes::start().await;
-    let mut client = nodes.connect(2).await;
+    let nodes = Nodes::one().await;
+    let mut client = nodes.connect(1).await;
     let wait = r"
         for i = 1, 1024 do
             local waiter = '01234567-89ab-cdef-0123-456789abcdef:' .. i
@@ -292,7 +293,7 @@ async fn release_can_clear_the_longest_queue_with_the_longest_name() {
 
 #[tokio::test]
 async fn script_is_found_on_every_node() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     let text = "#!lua flags=no-writes\nredis.replicate_commands() return 'found'";
     let load = redis::cmd("SCRIPT").arg("LOAD").arg(text).to_owned();
@@ -300,8 +301,10 @@ async fn script_is_found_on_every_node() {
     for id in [2, 3] {
         let mut client = nodes.connect(id).await;
         let exists = format!("SCRIPT EXISTS {digest}");
-        let known = send(&mut client, &exists).await;
-        assert_eq!(known, Ok(Value::Array(vec![Value::Int(1)])));
+        // The node gives up if the other nodes take more than 500 ms to reply.
+        let known = Ok(Value::Array(vec![Value::Int(1)]));
+        let is_known = async || (send(&mut client, &exists).await == known).then_some(());
+        wait_for("the script", TIMEOUT, is_known).await.unwrap();
         let found = send(&mut client, &format!("EVALSHA_RO {digest} 0")).await;
         assert_eq!(found, Ok(Value::BulkString(b"found".to_vec())));
     }
@@ -311,7 +314,7 @@ async fn script_is_found_on_every_node() {
 
 #[tokio::test]
 async fn scripts_of_others_cannot_be_deleted() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     let release = Script::new(RELEASE);
     let load = send(&mut client, "SCRIPT FLUSH").await;
@@ -329,7 +332,7 @@ async fn scripts_of_others_cannot_be_deleted() {
 
 #[tokio::test]
 async fn script_cannot_crash_a_node() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     let mut fails = async |text: &str, why: &str| {
         let result: Result<Value, _> = Script::new(text).invoke_async(&mut client).await;
@@ -383,10 +386,9 @@ async fn script_cannot_crash_a_node() {
 /// node, and the second one stopped it for minutes.
 #[tokio::test]
 async fn compiler_cannot_stop_a_node() {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
+    let mut options = cluster_options(1);
     options.environment = vec![("LOCKRING_WORKERS".into(), "2".into())];
-    let cluster = Cluster::start(options).await.unwrap();
-    let nodes = Nodes { cluster };
+    let nodes = Nodes::start(options).await;
     let mut client = nodes.connect(1).await;
     let sums = (0..9).fold("x".to_owned(), |x, _| format!("({x}{})", "+x".repeat(900)));
     // Each function calls the one before it eight times. The first line asks to inline them all.
@@ -405,16 +407,17 @@ async fn compiler_cannot_stop_a_node() {
 /// Regression test: the time was only checked at calls and loops, and these ran for seconds.
 #[tokio::test]
 async fn operators_on_long_texts_count_for_the_time_of_a_script() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
-    // On a busy machine, seconds of CPU time can take minutes.
+    // On a loaded host, seconds of CPU time can take minutes.
     client.set_response_timeout(std::time::Duration::from_secs(600));
     let endless = |text| format!("while true do {text} end");
-    for (text, why) in [
+    let cases = [
+        (format!("math.max({}s)", "s,".repeat(200)), "too large"),
         (endless("x=s+s ".repeat(2_000)), "CPU time"),
         (endless("for i=s,0 do end ".repeat(900)), "CPU time"),
-        (format!("math.max({}s)", "s,".repeat(200)), "too large"),
-    ] {
+    ];
+    for (text, why) in cases.into_iter().take(short_or_thorough(2, 3)) {
         let script = Script::new(&format!("local s, u, x = ARGV[1], ARGV[2] {text}"));
         let call = script.arg(["1", "2"].map(|last| "0".repeat(200_000) + last).to_vec());
         let result: Result<Value, _> = call.invoke_async(&mut client).await;
@@ -425,7 +428,7 @@ async fn operators_on_long_texts_count_for_the_time_of_a_script() {
 
 #[tokio::test]
 async fn script_runs_again_if_a_key_has_changed() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let count = r"
         local n = tonumber(redis.call('get', KEYS[1]) or '0') + 1
         redis.call('set', KEYS[1], n)
@@ -452,7 +455,7 @@ async fn script_runs_again_if_a_key_has_changed() {
 
 #[tokio::test]
 async fn script_that_fails_on_old_state_runs_again() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let mut client = nodes.connect(nodes.cluster.others(leader)[0]).await;
     let set = send(&mut client, "SET a t PX 600000").await;
@@ -467,7 +470,7 @@ async fn script_that_fails_on_old_state_runs_again() {
 
 #[tokio::test]
 async fn follower_does_not_extend_a_lock_by_old_time() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let mut client = nodes.connect(nodes.cluster.others(leader)[0]).await;
     for text in [

@@ -12,7 +12,7 @@ async fn replies_do_not_depend_on_foreign_keys() {
     let rules = ["own/*", "secret", "redisson_sc:*"];
     let rules = rules.map(|locks| format!("{{ locks = '{locks}', allow = ['lock'] }}"));
     let spy = token("spy", &format!("rules = [{}]", rules.join(",")));
-    let nodes = Nodes::with_sections(&(spy + &token("team", "permissions = ['lock']"))).await;
+    let nodes = Nodes::one_with(&(spy + &token("team", "permissions = ['lock']"))).await;
     let mut team = connect_with("team", nodes.port(1)).await;
     for line in ["SET own/a t", "PUBLISH redisson_sc:{secret/a} 1"] {
         send(&mut team, line).await.unwrap();

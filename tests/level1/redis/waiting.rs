@@ -6,6 +6,7 @@ use redis::{Script, Value};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::commands::raw;
+use crate::support::cluster_options;
 use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
 async fn subscriber(nodes: &Nodes, id: u64) -> redis::aio::PubSub {
@@ -23,7 +24,7 @@ async fn next(subscriber: &mut redis::aio::PubSub) -> (String, String) {
 
 #[tokio::test]
 async fn message_reaches_subscribers_on_every_node() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut subscribers = Vec::new();
     for id in [1, 2, 3] {
         let mut subscriber = subscriber(&nodes, id).await;
@@ -54,7 +55,7 @@ async fn message_reaches_subscribers_on_every_node() {
 /// Regression test: these patterns were accepted, and then missed messages.
 #[tokio::test]
 async fn pattern_gets_all_its_messages_or_is_refused() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let mut subscriber = subscriber(&nodes, 1).await;
     let longest = "a".repeat(440);
     for refused in [b"\xc3*".to_vec(), format!("{longest}a*").into()] {
@@ -70,7 +71,7 @@ async fn pattern_gets_all_its_messages_or_is_refused() {
 
 #[tokio::test]
 async fn only_new_channels_count_for_the_limit() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::one().await;
     let channels: Vec<_> = (0..1024).map(|nth| nth.to_string()).collect();
     let all = format!("SUBSCRIBE {}\r\n", channels.join(" "));
     let requests = format!("{all}{all}SUBSCRIBE 0 new\r\nQUIT\r\n");
@@ -81,7 +82,7 @@ async fn only_new_channels_count_for_the_limit() {
 
 #[tokio::test]
 async fn client_waits_for_an_item_of_a_list() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let mut client = nodes.connect(1).await;
     let begun = Instant::now();
     let nothing = send(&mut client, "BLPOP l 0.2").await;
@@ -119,7 +120,10 @@ async fn named(nodes: &Nodes, id: u64) -> Vec<String> {
 
 #[tokio::test]
 async fn node_without_the_others_sends_its_clients_away() {
-    let mut nodes = Nodes::start().await;
+    let mut options = cluster_options(3);
+    // A node gives up after six times this interval.
+    options.election_ms = Some(1_500);
+    let mut nodes = Nodes::start(options).await;
     let mut client = nodes.connect(3).await;
     send(&mut client, "SET a t").await.unwrap();
     for id in [1, 2] {
@@ -147,13 +151,15 @@ async fn node_without_the_others_sends_its_clients_away() {
 
 #[tokio::test]
 async fn all_nodes_name_the_leader() {
-    let mut nodes = Nodes::start().await;
+    let mut nodes = Nodes::three().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let others = nodes.cluster.others(leader);
 
     for id in [1, 2, 3] {
         let port = nodes.port(leader).to_string();
-        assert_eq!(named(&nodes, id).await, ["127.0.0.1".to_owned(), port]);
+        // A node names itself until the leader has told it its Redis port.
+        let is_named = async || (named(&nodes, id).await == ["127.0.0.1", &port]).then_some(());
+        wait_for("the leader", TIMEOUT, is_named).await.unwrap();
         let mut client = nodes.connect(id).await;
         // A node that has just started does not know all others yet.
         let others = async || match send(&mut client, "SENTINEL sentinels lockring").await {
@@ -188,7 +194,7 @@ async fn all_nodes_name_the_leader() {
 #[tokio::test]
 async fn subscription_ends_when_the_client_shows_another_token() {
     let rights = r#"permissions = ["read", "lock"]"#;
-    let nodes = Nodes::with_sections(&(token("one", rights) + &token("two", rights))).await;
+    let nodes = Nodes::one_with(&(token("one", rights) + &token("two", rights))).await;
     let requests = b"AUTH one\r\nSUBSCRIBE a\r\nAUTH two\r\nPUBLISH a private\r\n";
     // This returns when the node closes the connection.
     let replies = raw(nodes.port(1), requests).await;

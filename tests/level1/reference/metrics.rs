@@ -6,7 +6,7 @@ use jepsen_lite::wait_for;
 
 use crate::support::cache_metrics::CacheWithMetrics;
 use crate::support::calls::Caller;
-use crate::support::{metrics, with_sections};
+use crate::support::{metrics, three_nodes_with};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,7 +41,7 @@ const SECTIONS: &[(&str, &str)] = &[
 ];
 
 pub(super) async fn page() -> String {
-    let cluster = with_sections(SNAPSHOTS).await;
+    let cluster = three_nodes_with(SNAPSHOTS).await;
     let caller = Caller::of(&cluster);
     let session = caller.open("busy").await;
     for _ in 0..LEASES {

@@ -41,7 +41,7 @@ fn messages_in_the_troubleshooting_guide_occur_in_the_source_code() {
         .collect();
     let code: Vec<&str> = source
         .lines()
-        .filter(|line| !line.trim_start().starts_with("//"))
+        .filter(|line| line.contains('"') && !line.trim_start().starts_with("//"))
         .collect();
     let guide = workspace().read(GUIDE);
     let messages: Vec<&str> = guide

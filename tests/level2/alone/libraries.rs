@@ -36,7 +36,7 @@ fn overlapping_holds_are_found() {
 
 #[tokio::test]
 async fn waiters_of_redisson_learn_of_a_release_during_a_failover() {
-    let mut nodes = Nodes::apart(DELAY).await;
+    let mut nodes = Nodes::apart_with_fast_elections(DELAY).await;
     let mut program = redisson(&nodes, "waiters")
         .stdout(Stdio::piped())
         .spawn()

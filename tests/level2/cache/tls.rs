@@ -2,16 +2,15 @@
 
 use std::path::Path;
 
-use jepsen_lite::{Cluster, Options};
-
 use super::run;
 use crate::support::cache::{CacheNode, settled};
+use crate::support::one_node;
 
 const LOCKRING: &str = env!("CARGO_BIN_EXE_lockring");
 
 #[tokio::test]
 async fn redis_cli_connects_with_tls() {
-    let cluster = Cluster::start(Options::new(LOCKRING)).await.unwrap();
+    let cluster = one_node().await;
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let cert = ["cert", "127.0.0.1", "--dir", &file("")];

@@ -10,7 +10,7 @@ const PAGE: &str = include_str!("../../../docs/guides/redis.md");
 
 #[tokio::test]
 async fn examples_of_the_page_work() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
 
     let mut script = String::from("set -eux\n");
     for block in PAGE.split("```").skip(1).step_by(2) {

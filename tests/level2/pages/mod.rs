@@ -12,7 +12,7 @@ use jepsen_lite::{Cluster, Options, isolated_command};
 use sha2::{Digest, Sha256};
 use tokio::process::Command;
 
-use crate::support::one_node;
+use crate::support::{cluster_options, one_node};
 
 /// Runs a script of this folder.
 async fn check(script: &str, arguments: &[&str]) {
@@ -46,8 +46,7 @@ async fn dashboard_shows_locks_rings_and_a_dead_node() {
 
 #[tokio::test]
 async fn dashboard_asks_for_a_token_and_reports_a_lost_connection() {
-    let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-    options.nodes = 1;
+    let mut options = cluster_options(1);
     let digest = Sha256::digest("secret");
     let sha256: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
     options.sections =

@@ -5,7 +5,7 @@
 
 use std::process::Stdio;
 
-use jepsen_lite::{Cluster, Options, isolated_command};
+use jepsen_lite::{Cluster, isolated_command};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use crate::support::redis::{Nodes, TIMEOUT, connect};
-use crate::support::seed;
+use crate::support::{cluster_options, seed};
 
 /// Requests, in which `I` stands for an item, `N` for a number, and `K` for a key with a text. A
 /// comma separates requests that follow each other.
@@ -79,8 +79,7 @@ impl Both {
             .kill_on_drop(true)
             .spawn()
             .expect("run tests/setup");
-        let mut options = Options::new(env!("CARGO_BIN_EXE_lockring"));
-        options.nodes = 1;
+        let mut options = cluster_options(1);
         options.sections = "redis_flush = true".to_owned();
         let cluster = Cluster::start(options).await.unwrap();
         let nodes = Nodes { cluster };

@@ -22,7 +22,7 @@ lock.release()
 
 #[tokio::test]
 async fn http_client_gets_the_lock_after_redis_py_has_released_it() {
-    let nodes = Nodes::start().await;
+    let nodes = Nodes::three().await;
     let python = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/target/tools/python/bin/python"

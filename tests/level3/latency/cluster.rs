@@ -11,7 +11,7 @@ use crate::support::cache::values::outlast_a_silent_cluster;
 use crate::support::event_streams::{STREAMS, Streams};
 use crate::support::failover::{kill_leader_under_load, pause_leader};
 use crate::support::storm::{TTL, hold_all};
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, three_nodes_with_fast_elections};
 
 /// The longest allowed time without a grant after the leader was killed. Usually, it is less than a
 /// second. It must be less than the 5 s after which a node gives up a request.
@@ -39,7 +39,7 @@ async fn latency_is_short_after_the_leader_was_paused() {
 /// share of the time for an operation is higher.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn latency_of_other_clients_hardly_depends_on_streams() {
-    let cluster = three_nodes().await;
+    let cluster = three_nodes_with_fast_elections().await;
     let leader = cluster.leader().await.unwrap();
     let without_streams = cost(&cluster, leader).await;
     // With streams of all events, each operation may cost up to 4 times as much. Streams that do
@@ -73,7 +73,7 @@ async fn cost(cluster: &Cluster, leader: u64) -> f64 {
 
 #[tokio::test]
 async fn latency_stays_low_while_ten_thousand_leases_expire() {
-    let cluster = three_nodes().await;
+    let cluster = three_nodes_with_fast_elections().await;
     let before = latency(&cluster, Duration::from_secs(2)).await;
     hold_all(&Client::new(cluster.endpoints()).unwrap()).await;
     let during = latency(&cluster, TTL + Duration::from_secs(2)).await;

@@ -70,7 +70,7 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
 async fn latency_after_the_death_of_the_leader_is_short() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
     let libraries: Vec<_> = LIBRARIES.iter().filter(is_tested).collect();
-    let mut nodes = Nodes::apart(DELAY).await;
+    let mut nodes = Nodes::apart_with_fast_elections(DELAY).await;
     let mut contest = Contest::start(&nodes, Route::Sentinel, &libraries, 16, true);
     contest.next_holds(|_| true, 0).await;
     let leader = nodes.cluster.leader().await.unwrap();

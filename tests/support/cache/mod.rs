@@ -8,15 +8,14 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{Api, Cluster, WaitProgress, wait_for, wait_with_progress};
+use jepsen_lite::{Api, Cluster, WaitProgress, short_or_thorough, wait_for, wait_with_progress};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisResult};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::three_nodes;
-use crate::support::lockring_command;
+use super::{lockring_command, one_node};
 
 /// Tests fail if nothing has progressed for this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,8 +37,8 @@ pub(crate) fn command(cluster: &Cluster, member: &str) -> Command {
 pub(crate) fn command_at(cluster: &Cluster, member: &str, address: &str) -> Command {
     let mut command = lockring_command();
     let endpoints = cluster.endpoints().join(",");
-    command.args(["cache", "--json", "--servers", &endpoints]);
-    command.args(["--member", member, "--listen", address]);
+    command.env("LOCKRING_ENDPOINTS", endpoints);
+    command.args(["cache", "--json", "--member", member, "--listen", address]);
     command
 }
 
@@ -145,16 +144,26 @@ pub(crate) struct Setup {
 
 impl Setup {
     pub(crate) async fn new() -> Self {
+        Self::on(one_node().await)
+    }
+
+    pub(crate) fn on(cluster: Cluster) -> Self {
         Self {
-            cluster: three_nodes().await,
+            cluster,
             dir: tempfile::tempdir().unwrap(),
         }
     }
 
     /// Starts cache nodes, and waits until they share the ring.
+    ///
+    /// Migrating slots is slow in a debug build, so in the short form of a test, the first node
+    /// keeps most of the slots.
     pub(crate) async fn start(&self, members: &[&str], more: &[&str]) -> Vec<CacheNode> {
-        let start = |member: &&str| self.start_one(member, more);
-        let nodes = members.iter().map(start).collect();
+        let first = [more, &["--weight", short_or_thorough("8", "1")]].concat();
+        let mut nodes = vec![self.start_one(members[0], &first)];
+        for member in &members[1..] {
+            nodes.push(self.start_one(member, more));
+        }
         settled(&self.cluster.api(1), members).await;
         nodes
     }
@@ -172,8 +181,11 @@ impl Setup {
         CacheNode::start(&self.cluster, self.dir.path(), member, more)
     }
 
-    pub(crate) fn log(&self, member: &str) -> String {
-        std::fs::read_to_string(self.dir.path().join(format!("{member}.log"))).unwrap()
+    /// Waits until a cache node has logged `text`. Nodes write their logs in the background.
+    pub(crate) async fn wait_logged(&self, member: &str, text: &str) {
+        let path = self.dir.path().join(format!("{member}.log"));
+        let is_logged = async || std::fs::read_to_string(&path).unwrap().find(text);
+        wait_for(text, TIMEOUT, is_logged).await.unwrap();
     }
 
     pub(crate) async fn has_members(&self, count: usize) {

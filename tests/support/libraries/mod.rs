@@ -252,7 +252,7 @@ pub(crate) async fn contend(
     contenders: usize,
     kills: usize,
 ) -> Vec<Hold> {
-    let mut nodes = Nodes::apart(DELAY).await;
+    let mut nodes = Nodes::apart_with_fast_elections(DELAY).await;
     let mut contest = Contest::start(&nodes, route, libraries, contenders, false);
     contest.next_holds(|hold| !hold.is_alone(), 0).await;
     for _ in 0..kills {

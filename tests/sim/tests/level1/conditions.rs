@@ -183,20 +183,18 @@ fn read_waits_neither_for_disks_nor_for_earlier_reads() {
 fn leadership_returns_to_the_preferred_node_but_later_each_time() {
     let mut world = World::new(1, 3, 0, RaftSettings::default());
     world.nodes[2].leader_priority = 1;
-    let mut waits_s = Vec::new();
-    for _ in 0..3 {
+    for expected_wait_s in short_or_thorough(vec![10, 20], vec![10, 20, 40]) {
         let began_ms = world.now_ms;
         while world.leader() != Some(2) {
             assert!(world.now_ms < began_ms + 100_000);
             world.run_coarsely_for(100);
         }
-        waits_s.push((world.now_ms - began_ms) / 10_000 * 10);
+        assert_eq!((world.now_ms - began_ms) / 10_000 * 10, expected_wait_s);
         let before = term(&world);
         world.run_coarsely_for(12_000);
         assert_eq!(term(&world), before);
         world.kill(2, 1_000);
     }
-    assert_eq!(waits_s, [10, 20, 40]);
 }
 
 /// Lets the disk of a node hang.
@@ -213,7 +211,7 @@ fn preferred_node_that_cannot_lead_causes_no_election() {
         |world| hang(world, 4),
         |world| (world.net).cut_only(links_where(&[2, 3, 4, 5], |one, other| one.max(other) == 5)),
     ];
-    for (nth, fault) in faults.into_iter().enumerate() {
+    for (nth, fault) in faults.iter().enumerate().take(short_or_thorough(1, 3)) {
         let mut world = World::new(1, 5, 0, RaftSettings::default());
         world.nodes[4].leader_priority = 1;
         world.run_coarsely_for(3_000);

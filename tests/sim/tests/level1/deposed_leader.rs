@@ -3,6 +3,7 @@
 //! A follower's reply on the log stream can be sent before an election, and arrive after it. It
 //! must not confirm a read, and neither must openraft's leader lease, which is still valid then.
 
+use jepsen_lite::short_or_thorough;
 use lockring::consensus::RaftSettings;
 use lockring_core::{
     Acquire, Acquirer, LockName, Mode, NewSession, Op, Owner, RequestId, SessionId, TokenId, Ttl,
@@ -91,7 +92,7 @@ fn run(seed: u64, late_ms: u64) -> (Vec<String>, usize) {
 #[test]
 fn late_replies_do_not_let_a_deposed_leader_return_old_data() {
     on_simulation_thread(|| {
-        for late_ms in [700, 800, 900, 1_000, 1_100] {
+        for late_ms in short_or_thorough(vec![900], vec![700, 800, 900, 1_000, 1_100]) {
             let (violations, seen) = run(1, late_ms);
             assert!(
                 violations.is_empty(),

@@ -113,7 +113,7 @@ fn term(world: &World, at: usize) -> u64 {
 /// Regression test: the leader refused all commands, so it had none pending, and was never stuck.
 #[test]
 fn leader_whose_links_become_slow_is_replaced_once() {
-    for round_trip_ms in [700, 2_000] {
+    for round_trip_ms in short_or_thorough(vec![700], vec![700, 2_000]) {
         let mut world = cluster(3);
         let before = term(&world, 1);
         // New entries arrive while a request for a vote is on its way.
