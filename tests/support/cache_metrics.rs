@@ -1,4 +1,4 @@
-//! A cache node for the tests of metrics.
+//! A cache node for tests of the metrics.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::lockring_command;
 
-/// A cache node that serves metrics; killed when it is dropped.
+/// A cache node that serves metrics. It is killed on drop.
 pub(crate) struct CacheWithMetrics {
     process: Child,
     pub(crate) metrics_url: String,

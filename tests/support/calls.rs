@@ -1,4 +1,4 @@
-//! An HTTP client for these tests, which repeats each request until it has a definite result.
+//! An HTTP client for tests that retries each request until the result is definite.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use jepsen_lite::{Api, ApiResponse, Cluster};
 use serde_json::{Value, json};
 
-/// Sends each request to one node after the other, until the result is definite. All attempts have
-/// the same idempotency key.
+/// Sends each request to the nodes in round-robin order until the result is definite. All attempts
+/// use the same idempotency key.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     apis: Vec<Api>,
@@ -22,13 +22,14 @@ pub(crate) struct Granted {
     pub(crate) fence: u64,
 }
 
-/// The time limit, which allows for an election on a busy machine.
+/// The timeout, which is long enough for an election on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A TTL or a wait that is longer than any test.
+/// A TTL or wait time that is longer than any test.
 pub(crate) const LONG: Duration = Duration::from_secs(3_600);
 pub(crate) const LONG_MS: u64 = LONG.as_secs() * 1_000;
 
-/// The number of a grant since the cluster was created: its fences begin at a multiple of this.
+/// Returns the sequence number of a grant, counted from the creation of the cluster. This works
+/// because a cluster's fencing tokens start at a multiple of `NUMBERS_PER_SECOND`.
 pub(crate) fn nth_grant(fence: u64) -> u64 {
     fence % lockring_core::limits::NUMBERS_PER_SECOND
 }
@@ -40,8 +41,11 @@ pub(crate) fn fresh_key() -> String {
     format!("{}-{next}", std::process::id())
 }
 
-/// Repeats a request while it fails with status 503 or 504, because a loaded host can cause an
-/// election at any time. Unlike [`Caller`], this panics if a connection or a TLS handshake fails.
+/// Retries a request while it fails with status 503 or 504, as it can during an election. With the
+/// server's default `election_ms`, as in `lockring dev`, a loaded host can cause an election at any
+/// time.
+///
+/// Unlike [`Caller`], this panics if a connection or a TLS handshake fails.
 pub(crate) async fn despite_elections<E: Debug>(
     request: impl AsyncFn() -> Result<ApiResponse, E>,
 ) -> ApiResponse {
@@ -62,8 +66,8 @@ impl Caller {
         Self { apis }
     }
 
-    /// Sends a POST request until the result is definite. Repeats it after status 202, 503 or 504,
-    /// or if the connection fails.
+    /// Sends a POST request, and retries it until the result is definite. The request is retried
+    /// after status 202, 503 or 504, or if the connection fails.
     pub(crate) async fn post(&self, path: &str, key: &str, body: Value) -> ApiResponse {
         let mut deadline = Instant::now() + TIMEOUT;
         let mut last = String::new();
@@ -73,7 +77,7 @@ impl Caller {
                 "POST {path} has no definite result: {last}"
             );
             match api.post_idempotent(path, key, body.clone()).await {
-                // The request waits in a queue, for as long as its body says.
+                // The request is queued, and only the `wait_ms` in its body limits the wait.
                 Ok(answer) if answer.status == 202 => deadline = Instant::now() + TIMEOUT,
                 Ok(answer) if matches!(answer.status, 503 | 504) => {
                     last = answer.body.to_string();
@@ -86,7 +90,7 @@ impl Caller {
         unreachable!("a cycle does not end")
     }
 
-    /// Sends a GET request until it succeeds.
+    /// Sends a GET request, and retries it until it succeeds.
     pub(crate) async fn get(&self, path: &str) -> Value {
         let deadline = Instant::now() + TIMEOUT;
         for api in self.apis.iter().cycle() {
@@ -101,7 +105,7 @@ impl Caller {
         unreachable!("a cycle does not end")
     }
 
-    /// Opens a session that does not expire during the test, and returns its id.
+    /// Opens a session that does not expire during the test, and returns its ID.
     pub(crate) async fn open(&self, owner: &str) -> String {
         let body = json!({"owner": owner, "ttl_ms": LONG_MS});
         let answer = self.post("/v1/sessions", &fresh_key(), body).await;
@@ -149,12 +153,12 @@ impl Caller {
         self.get(&format!("/v1/locks/{lock}")).await
     }
 
-    /// The fence of a lock's first holder.
+    /// Returns the fencing token of a lock's first holder.
     pub(crate) async fn held_fence(&self, lock: &str) -> Option<u64> {
         self.lock(lock).await["holders"][0]["fence"].as_u64()
     }
 
-    /// Waits until the queue of a lock has this many waiters.
+    /// Waits until a lock's queue contains exactly this many waiters.
     pub(crate) async fn wait_queued(&self, lock: &str, waiters: usize) {
         let what = format!("{waiters} waiters for {lock}");
         let queued = async || {

@@ -1,4 +1,4 @@
-//! A thousand open event streams.
+//! Opens a thousand event streams.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 pub(crate) const STREAMS: usize = 1_000;
 
-/// Open streams on one node, read as fast as they deliver.
+/// Open event streams on one node. Their events are read as fast as they arrive.
 pub(crate) struct Streams {
     readers: JoinSet<()>,
     /// How many streams have delivered an event.
@@ -42,7 +42,7 @@ impl Streams {
         }
     }
 
-    /// Waits until so many streams have delivered an event, and checks that none has ended.
+    /// Waits until `count` streams have delivered an event, and checks that no stream has closed.
     pub(crate) async fn deliver(&mut self, count: usize) {
         let look = async || match self.delivering.load(Ordering::Relaxed) {
             now if now == count => Some(WaitProgress::Done(())),
@@ -55,7 +55,7 @@ impl Streams {
     }
 }
 
-/// Reads until the text has arrived.
+/// Reads until `text` has arrived.
 async fn read_until(connection: &mut TcpStream, text: &str) {
     let mut bytes = Vec::new();
     while !String::from_utf8_lossy(&bytes).contains(text) {

@@ -1,4 +1,4 @@
-//! Leaders that are killed or paused under load.
+//! Scenarios in which the leader is killed or paused under load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +21,8 @@ struct Worked {
     at: Vec<Instant>,
 }
 
-/// Checks that no grant and no waiter is lost. Returns the longest time without a grant.
+/// Kills the leader under load, and checks that no grant and no waiter is lost. Returns the longest
+/// time without a grant.
 pub(crate) async fn kill_leader_under_load() -> Duration {
     let mut cluster = three_nodes_with_fast_elections().await;
     let leader = cluster.leader().await.unwrap();
@@ -59,7 +60,7 @@ pub(crate) async fn kill_leader_under_load() -> Duration {
     assert_eq!(seen["holders"][0]["fence"].as_u64(), Some(held.fence));
     assert_unchanged(&before, &seen, read_at.elapsed());
 
-    // The lock is granted to the waiters in their order, with rising fences.
+    // The waiters are granted the lock in FIFO order, with increasing fencing tokens.
     let highest = worked
         .iter()
         .flat_map(|worked| &worked.granted)
@@ -77,8 +78,8 @@ pub(crate) async fn kill_leader_under_load() -> Duration {
     gap
 }
 
-/// Acquires and releases a lock until `stop` is set, and counts the grants. Some workers then
-/// keep the lock.
+/// Acquires and releases a lock until `stop` is set, and counts the grants. Some workers do not
+/// release their last lease.
 async fn work(
     caller: Caller,
     lock: String,
@@ -110,7 +111,7 @@ fn assert_rising(fences: impl IntoIterator<Item = u64>) {
     }
 }
 
-/// Adds several sessions to the queue of a lock, one after the other.
+/// Adds `waiters` sessions to a lock's queue, one at a time.
 async fn queue_up(
     caller: &Caller,
     lock: &'static str,
@@ -138,8 +139,8 @@ fn longest_gap(worked: &[Worked], from: Instant) -> Duration {
     gaps.max().expect("there was a grant")
 }
 
-/// Checks that the remaining time of the lease has shrunk by no more than the time that has passed,
-/// and that the queue is unchanged.
+/// Checks that the lease's remaining time has decreased by no more than the elapsed time, and that
+/// the queue is unchanged.
 fn assert_unchanged(before: &Value, after: &Value, passed: Duration) {
     let remaining = |lock: &Value| lock["holders"][0]["expires_in_ms"].as_u64().unwrap();
     let was = remaining(before);
@@ -183,8 +184,8 @@ async fn assert_grants_are_kept(caller: &Caller, worked: &[Worked]) {
     assert_eq!(count, all.len(), "two grants have the same fence");
 }
 
-/// Pauses the leader until all writers at the other nodes have written again. Returns the time from
-/// the pause to the first of these writes.
+/// Pauses the leader, and waits until every writer on the other nodes has completed another write.
+/// Returns the time from the pause to the first of these writes.
 pub(crate) async fn pause_leader() -> Duration {
     let mut cluster = three_nodes_with_fast_elections().await;
     let leader = cluster.leader().await.unwrap();
@@ -200,7 +201,7 @@ pub(crate) async fn pause_leader() -> Duration {
                 loop {
                     let lease = writer.acquire(&session, &lock, 0).await;
                     writer.release(&lease).await;
-                    // A write that ends sooner may have been committed before the pause.
+                    // A write that completes sooner may have been committed before the pause.
                     if paused_at.elapsed() > Duration::from_millis(100) {
                         return paused_at.elapsed();
                     }

@@ -1,5 +1,5 @@
-//! Starts installed servers for a test, on a free loopback port and with their files in a temporary
-//! directory.
+//! Starts locally installed servers for a test. Each server listens on a free loopback port, and
+//! stores its files in a temporary directory.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -74,7 +74,7 @@ impl Server {
 
         Self::start(dir, Signal::QUIT, |port, dir| {
             let mut command = isolated_command("setpriv");
-            // `--pdeathsig` ends the server even if the test is killed.
+            // `--pdeathsig` stops the server even if the test process is killed.
             command
                 .args(&as_user)
                 .args(["--pdeathsig", "QUIT"])
@@ -116,7 +116,8 @@ impl Server {
             .args(["--no-defaults", "--auth-root-authentication-method=normal"])
             .args(&as_user)
             .arg(format!("--datadir={}", dir.path().display()))
-            // A server that starts deletes the temporary tables of all others in this folder.
+            // At startup, MariaDB deletes all temporary tables in `TMPDIR`, including those of
+            // other servers, so each server needs its own directory.
             .env("TMPDIR", dir.path())
             .output()
             .expect("MariaDB is not installed: apt-get install -y mariadb-server");
@@ -192,8 +193,8 @@ impl Server {
     }
 }
 
-/// The folder in which Debian installs the programs of PostgreSQL. Of several versions, it takes
-/// the last in alphabetical order.
+/// Returns the directory in which Debian installs the PostgreSQL binaries. If multiple versions are
+/// installed, the last one in alphabetical order is used.
 fn postgres_bin() -> PathBuf {
     let versions = std::fs::read_dir("/usr/lib/postgresql")
         .into_iter()

@@ -56,7 +56,7 @@ impl Nodes {
         Self::start(with_latency(Options::new(optimized_binary()), delay)).await
     }
 
-    /// The port of a node for Redis clients.
+    /// Returns a node's Redis port.
     pub(crate) fn port(&self, id: u64) -> u16 {
         let (_, port) = self.cluster.redis(id).rsplit_once(':').unwrap();
         port.parse().unwrap()
@@ -99,7 +99,7 @@ pub(crate) async fn send(connection: &mut MultiplexedConnection, line: &str) -> 
     command.query_async(connection).await
 }
 
-/// The configuration section of an access token. The text of the token is the same as its name.
+/// Returns the configuration section for an access token whose value is the same as its name.
 pub(crate) fn token(name: &str, rights: &str) -> String {
     let hash = Sha256::digest(name);
     let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();

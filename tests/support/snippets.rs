@@ -1,20 +1,20 @@
-//! Runs the commands and programs of a documentation page as they are printed.
+//! Runs the commands and code examples of a documentation page exactly as they are printed.
 
 use std::path::Path;
 use std::process::Command;
 
 use jepsen_lite::isolated_command;
 
-/// The code blocks of a page: their languages and their text.
+/// Returns the language and the contents of each code block on a page.
 pub(crate) fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     let blocks = page.split("```").skip(1).step_by(2);
     blocks.map(|block| block.split_once('\n').unwrap())
 }
 
-/// Runs the blocks in `sh` and `python` in one shell, which ends with the first command that fails,
-/// and returns their output.
+/// Runs the `sh` and `python` blocks in one shell, and returns their output. The shell exits at the
+/// first command that fails.
 ///
-/// A block in `text` shows lines of the output of the block before it: see [`assert_shows`].
+/// A `text` block lists lines that the preceding block must print; see [`assert_shows`].
 pub(crate) fn run<'a>(
     blocks: impl Iterator<Item = (&'a str, &'a str)>,
     directory: &Path,
@@ -51,7 +51,8 @@ pub(crate) fn run<'a>(
     output
 }
 
-/// A shell that finds `lockring`, the Python client and the cluster.
+/// Returns a shell command whose environment points to `lockring`, the Python client and the
+/// cluster.
 pub(crate) fn command(endpoints: &[String]) -> Command {
     let binary = Path::new(env!("CARGO_BIN_EXE_lockring")).parent().unwrap();
     let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("client/python/src");
@@ -64,7 +65,8 @@ pub(crate) fn command(endpoints: &[String]) -> Command {
     command
 }
 
-/// Checks that an output has these lines, in this order. Numbers, ids and spaces can differ.
+/// Checks that `output` contains `lines`, in the same order. Numbers, IDs and whitespace may
+/// differ.
 pub(crate) fn assert_shows(output: &str, lines: &str) {
     let mut rest = output.lines().map(shape);
     for line in lines.lines().filter(|line| !line.is_empty()) {
@@ -76,7 +78,7 @@ pub(crate) fn assert_shows(output: &str, lines: &str) {
     }
 }
 
-/// A line with `#` in place of each number, duration and id.
+/// Replaces each number, duration and ID in a line with `#`.
 fn shape(line: &str) -> String {
     let is_id = |word: &str| {
         let is_hex = word.chars().all(|c| c.is_ascii_hexdigit());

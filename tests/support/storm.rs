@@ -15,7 +15,7 @@ pub(crate) async fn hold_all(client: &Client) {
     futures_util::future::join_all(holders).await;
 }
 
-/// Opens a session, and acquires locks that it will lose.
+/// Opens a session and acquires locks. The session is never renewed, so the leases expire.
 async fn hold(client: &Client, nth: usize) {
     for _ in 0..ATTEMPTS {
         let Err(error) = try_hold(client, nth).await else {

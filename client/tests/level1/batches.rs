@@ -1,4 +1,4 @@
-//! Requests of many tasks, which the client sends together.
+//! Batching of requests from many concurrent tasks.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,8 +10,9 @@ use lockring_client::{Client, Error, Fence, SessionId};
 use crate::fake::{Act, Fake, Request};
 
 const TASKS: u64 = 200;
-/// The fence of the only release that is rejected. Its first attempt is in a batch, because only
-/// the first eight are sent alone. A retry can be sent in either way.
+/// The fencing token of the only release that is rejected. The first attempt of this release is
+/// batched, because only the first eight requests are sent individually. A retry may or may not be
+/// batched.
 const STALE_FENCE: u64 = 77;
 
 const BATCH: &str = "POST /v1/batch";
@@ -36,7 +37,7 @@ fn respond(request: &Request) -> Act {
     })
 }
 
-/// Responds to a batch. `respond` gets the body of each request.
+/// Responds to a batch by calling `respond` with the body of each request.
 fn respond_to_batch(request: &Request, respond: impl Fn(&str) -> String) -> Act {
     let batch: Batch = serde_json::from_str(&request.body).unwrap();
     let bodies = batch.requests.iter().map(|part| part.body.as_ref());
@@ -50,7 +51,7 @@ fn rejected(problem: &Problem) -> String {
     format!(r#"{{"status":{status},"revision":7,"body":{body}}}"#)
 }
 
-/// Releases many locks at the same time.
+/// Releases many locks concurrently.
 async fn release_many(client: &Client) -> Vec<Result<Released, Error>> {
     let releases = (1..=TASKS).map(|number| {
         let client = client.clone();
@@ -107,8 +108,8 @@ async fn failed_batch_is_repeated_with_the_same_keys() {
     assert_repeated_with_the_same_keys(&fake.seen().requests);
 }
 
-/// Regression test: after the broken connection, the client sent its requests to another server for
-/// one second.
+/// Regression test: after an idle connection broke, the client sent its requests to a different
+/// server for one second.
 #[tokio::test]
 async fn batch_is_sent_again_if_its_idle_connection_was_broken() {
     let batches = AtomicUsize::new(0);
@@ -117,7 +118,7 @@ async fn batch_is_sent_again_if_its_idle_connection_was_broken() {
             match batches.fetch_add(1, Ordering::Relaxed) {
                 // The second batch is sent on an idle connection, which the server closes.
                 1 => Act::Cut,
-                // The keys must also stay the same after this error.
+                // The idempotency keys must also remain the same after this error.
                 2 => respond_to_batch(request, |_| {
                     let mut limit = Problem::new(ErrorCode::Limit, "too many at once");
                     limit.retry_after_ms = Some(1);
@@ -139,8 +140,8 @@ async fn batch_is_sent_again_if_its_idle_connection_was_broken() {
     assert!(other.seen().requests.is_empty());
 }
 
-/// Regression test: the requests of an operator whose token had no permission `lock` were rejected
-/// when there were many.
+/// Regression test: when an operator sent many requests, the client batched them, and they were
+/// rejected if the operator's access token lacked the `lock` permission.
 #[tokio::test]
 async fn requests_of_operators_are_sent_alone() {
     let fake = Fake::start(|_| Act::ok(r#"{"leases":1,"released":[]}"#)).await;
@@ -164,7 +165,8 @@ async fn requests_of_operators_are_sent_alone() {
     assert_eq!(fake.seen().count(BATCH), 0);
 }
 
-/// Regression test: with a slow cluster, nearly all of them timed out, again and again.
+/// Regression test: with a slow cluster, nearly all requests to open a session timed out
+/// repeatedly.
 #[tokio::test]
 async fn burst_of_locks_opens_few_sessions_at_a_time() {
     let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
@@ -184,7 +186,7 @@ async fn burst_of_locks_opens_few_sessions_at_a_time() {
     let client = Client::builder().endpoint(&fake.url);
     let client = client.timeout(Duration::from_secs(3600)).build().unwrap();
 
-    // All calls start before the server can respond to one, because it runs on this thread.
+    // All calls start before the server can respond, because the server runs on this thread.
     let locks = (0..1_000).map(|nth| client.lock(format!("lock-{nth}")).into_future());
     let mut locks: Vec<_> = locks.collect();
     for lock in &mut locks {

@@ -1,4 +1,4 @@
-//! Single calls: the choice of the server, retries, keys and errors.
+//! Individual calls: server selection, retries, idempotency keys and errors.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ fn keys(seen: &Seen) -> Vec<&str> {
         .collect()
 }
 
-/// An address without a server. The system never gives this port to the server of another test.
+/// An address on which no server listens. The OS never assigns this port to another test's server.
 fn unused_address() -> String {
     "http://127.0.0.1:1".to_owned()
 }
@@ -81,7 +81,8 @@ async fn timeout_does_not_hide_the_failure_before_it() {
 async fn final_rejection_is_returned_immediately() {
     let mut held = Problem::new(ErrorCode::Held, "held by billing-7");
     held.queue = Some(4);
-    // Here, `retry_after_ms` is for the caller. The client does not try again by itself.
+    // With this error, `retry_after_ms` is meant for the caller. The client does not retry
+    // automatically.
     let mut delayed = Problem::new(ErrorCode::Delayed, "its job has run in this period");
     delayed.retry_after_ms = Some(1);
     let fake = Fake::script([Act::problem(&held), Act::problem(&delayed)]).await;
@@ -115,7 +116,8 @@ async fn status_decides_whether_an_unknown_error_is_retried() {
     assert_eq!(keys(&seen), [keys(&seen)[0]; 2]);
 }
 
-/// Regression test: with a new key, a gateway's late copy of the first attempt took effect, too.
+/// Regression test: the retry used a new idempotency key, so a duplicate of the first attempt that
+/// a gateway delivered late also took effect.
 #[tokio::test]
 async fn limit_is_retried_with_the_same_key_if_the_server_says_when() {
     let mut soon = Problem::new(ErrorCode::Limit, "too many at once");
@@ -131,7 +133,8 @@ async fn limit_is_retried_with_the_same_key_if_the_server_says_when() {
     assert_eq!(keys(&seen), [keys(&seen)[0]; 2]);
 }
 
-/// Regression test: above the rate limit, callers with a deadline got almost no locks.
+/// Regression test: when the rate limit was exceeded, callers with a deadline acquired almost no
+/// locks.
 #[tokio::test]
 async fn rate_limit_is_retried_with_the_backoff_of_the_client() {
     let mut limit = Problem::new(ErrorCode::Limit, "too many requests");
@@ -152,7 +155,7 @@ async fn error_shows_the_explanation_in_a_foreign_response() {
         let client = builder.timeout(Duration::from_millis(100)).build().unwrap();
         let error = loop {
             match client.admin().cluster().await.unwrap_err() {
-                // On a busy machine, the first attempt can time out.
+                // On a loaded host, the first attempt can time out.
                 Error::NoAnswer { .. } => {}
                 error => break error,
             }
@@ -161,8 +164,8 @@ async fn error_shows_the_explanation_in_a_foreign_response() {
     }
 }
 
-/// Regression test: if a client was idle while the cluster stored many outcomes, its next call
-/// failed.
+/// Regression test: if a client was idle while the cluster added many results to its deduplication
+/// table, the client's next call failed.
 #[tokio::test]
 async fn stale_call_of_an_idle_client_is_repeated_with_the_current_revision() {
     let revision = |number: u64| format!("lockring-revision: {number}\r\n");
@@ -198,7 +201,8 @@ async fn stale_call_is_not_repeated_if_it_may_have_had_an_effect() {
     assert_eq!(fake.seen().requests.len(), 2);
 }
 
-/// Regression test: keys had a prefix and a counter, which all clones of a process share.
+/// Regression test: idempotency keys consisted of a prefix and a counter, so all clones of a
+/// process generated the same keys.
 #[tokio::test]
 async fn keys_of_one_client_have_nothing_in_common() {
     let fake = Fake::script([Act::ok(GRANTED)]).await;
@@ -250,7 +254,7 @@ async fn queued_acquire_is_repeated_with_the_same_key() {
     };
     let began = Instant::now();
     let granted = client(&fake).acquire_lock("a/b", &acquire).await.unwrap();
-    // The client pauses for 50 ms after each response 202 except the first.
+    // The client waits 50 ms after each 202 response except the first.
     assert!(
         began.elapsed() > Duration::from_millis(100),
         "no pause between the requests"
@@ -267,8 +271,8 @@ async fn queued_acquire_is_repeated_with_the_same_key() {
     assert_eq!(seen.count("POST /v1/locks/a%2Fb/acquire"), 6);
 }
 
-/// Regression test: the error said that the request had no effect. So the client did not look for a
-/// lease, and the lock remained held.
+/// Regression test: the error reported that the request had no effect, so the client did not check
+/// for a lease, and the lock remained held.
 #[tokio::test]
 async fn failed_acquire_may_have_had_an_effect_if_it_was_queued() {
     let body = r#"{"ticket":5,"position":1,"retry_after_ms":0}"#;
@@ -284,11 +288,12 @@ async fn failed_acquire_may_have_had_an_effect_if_it_was_queued() {
     assert_eq!(error.certainty(), Certainty::Unknown);
 }
 
-/// Regression test: after the limit, the client used a new key, and could get a second lease.
+/// Regression test: after a `limit` error, the client retried with a new idempotency key, and could
+/// acquire a second lease.
 #[tokio::test]
 async fn granted_acquire_is_repeated_with_the_same_key() {
-    // Nothing is left of the maximum hold time. So the client repeats the request, to count the
-    // remaining time from a later start.
+    // None of the maximum hold time remains, so the client retries the request in order to measure
+    // the remaining time from a later starting point.
     let granted = GRANTED.replace('}', r#","hold_ends_in_ms":0}"#);
     let mut limit = Problem::new(ErrorCode::Limit, "too many at once");
     limit.retry_after_ms = Some(1);
@@ -327,7 +332,8 @@ async fn leader_is_used_until_it_stops() {
     );
 }
 
-/// Regression test: the access token was sent to any address that a response named.
+/// Regression test: the client sent its access token to any address that a response reported as the
+/// leader's.
 #[tokio::test]
 async fn leader_that_is_not_configured_gets_no_request() {
     let leader = Fake::script([Act::ok(CLUSTER)]).await;
@@ -368,8 +374,8 @@ async fn silent_server_is_skipped() {
         .await;
 }
 
-/// Regression test: if a load balancer silently dropped all connections, the client tried one after
-/// the other. Meanwhile its sessions expired.
+/// Regression test: if a load balancer silently dropped all connections, the client tried the dead
+/// connections one at a time, and its sessions expired in the meantime.
 #[tokio::test]
 async fn idle_connections_are_closed_after_a_timeout() {
     ignore_pauses();
@@ -399,7 +405,7 @@ async fn idle_connections_are_closed_after_a_timeout() {
     assert_eq!(connections[1], 3);
 }
 
-/// Regression test: the first call panicked.
+/// Regression test: with unlimited timeouts, the first call panicked.
 #[tokio::test]
 async fn timeouts_can_be_unlimited() {
     let fake = Fake::script([Act::ok(CLUSTER), Act::ok(GRANTED)]).await;
@@ -526,7 +532,7 @@ async fn invalid_arguments_are_rejected_without_a_request() {
         ),
         "{error}"
     );
-    // The line break at the end of a file is not part of a token. Debug output hides the token.
+    // The trailing newline of a file is not part of the access token. Debug output hides the token.
     let builder = Client::builder().endpoint(&*fake.url);
     let client = builder.token("my-token\n").build().unwrap();
     assert!(!format!("{client:?}").contains("my-token"));

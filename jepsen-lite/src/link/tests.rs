@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use super::*;
 use crate::wait::wait_for;
 
-/// Generous, because these tests may run on a busy machine.
+/// The timeout is generous because these tests may run on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait before a test assumes that nothing will arrive.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -72,7 +72,7 @@ async fn read(from: &mut TcpStream, length: usize) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Waits for data or the end of the stream. Returns whether the stream has ended.
+/// Waits for data or the end of the stream. Returns whether the stream was closed.
 async fn is_closed(from: &mut TcpStream) -> bool {
     let read = timeout(TIMEOUT, from.read(&mut [0])).await;
     read.unwrap().unwrap() == 0

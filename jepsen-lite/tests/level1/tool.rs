@@ -15,7 +15,8 @@ use serde_json::json;
 
 use crate::support::program::{exits_with, lockring, printed, run_until, tool};
 
-/// A run with this TTL. `slowness` extends the run and the TTL for a slow host.
+/// Returns the command for a run with the given TTL. On a slow host, `slowness` scales up the
+/// duration of the run and the TTL.
 fn run(out: &Path, args: &str, ttl_ms: u64, slowness: u64) -> Command {
     let mut run = tool();
     run.args(["run", "--seed", "5", "--out"]).arg(out);
@@ -26,8 +27,8 @@ fn run(out: &Path, args: &str, ttl_ms: u64, slowness: u64) -> Command {
     run
 }
 
-/// With paused holders and killed nodes, fences prevent lost updates, and a store without checks
-/// loses some.
+/// When holders are paused and nodes are killed, fencing tokens prevent lost updates, whereas a
+/// store that does not check them loses some updates.
 #[test]
 fn a_short_run_finds_no_violation_and_shows_why_fences_exist() {
     let dir = tempfile::tempdir().unwrap();
@@ -59,7 +60,7 @@ fn a_short_run_finds_no_violation_and_shows_why_fences_exist() {
     assert!(fs::read_to_string(again).unwrap() == report);
 }
 
-/// The other workloads, with lock holders and cache nodes that are paused past their TTL.
+/// Runs the remaining workloads, and pauses lock holders and cache nodes for longer than their TTL.
 #[test]
 fn shared_locks_streams_rings_and_caches_have_no_violations() {
     let dir = tempfile::tempdir().unwrap();
@@ -86,7 +87,7 @@ fn check_exits_with_1_for_violations_2_for_empty_and_3_for_invalid_histories() {
         let value = json!({"event": "granted", "revision": revision, "fence": 7});
         Event::logged(revision, lock, value)
     };
-    // Two locks have the same fence.
+    // Two locks are granted with the same fencing token.
     let events = vec![grant("a", 1), grant("b", 2)];
     History::new(events).write(&path).unwrap();
     let broken = tool().arg("check").arg(&path).output().unwrap();
@@ -98,8 +99,9 @@ fn check_exits_with_1_for_violations_2_for_empty_and_3_for_invalid_histories() {
     exits_with(&unreadable, 3, "history.jsonl:1 is not a valid event");
 }
 
-/// If an added node does not start, for example because its port is taken, the tool removes it.
-/// Otherwise, it would wait until this node is ready, and report that the cluster did not recover.
+/// If an added node does not start, for example because its port is in use, the tool removes the
+/// node. Otherwise, the tool would wait for that node to become ready, and then report that the
+/// cluster did not recover.
 #[test]
 fn an_added_node_that_does_not_start_makes_a_run_inconclusive() {
     let dir = tempfile::tempdir().unwrap();
@@ -133,8 +135,8 @@ fn failures_of_the_tool_exit_with_3() {
     let missing = missing.arg(dir.path()).output().unwrap();
     exits_with(&missing, 3, "binary not found: /no/such/lockring");
 
-    // With a file-size limit of 0, and without the signal for it (XFSZ), all writes fail, as on a
-    // full disk. The tool notices this before it starts the nodes.
+    // With a file size limit of 0 and SIGXFSZ ignored, all writes fail, as on a full disk. The tool
+    // detects this before it starts the nodes.
     let line = "trap '' XFSZ; ulimit -f 0; exec \"$0\" run --binary \"$1\" --out \"$2\"";
     let mut full = isolated_command("sh");
     full.args(["-c", line, env!("CARGO_BIN_EXE_jepsen-lite")]);
@@ -151,7 +153,8 @@ fn failures_of_the_tool_exit_with_3() {
     exits_with(&tool().arg("--help").output().unwrap(), 0, "plant");
 }
 
-/// Starts a run of ten minutes, and waits for its last worker. Returns the process ID of a worker.
+/// Starts a ten-minute run, and waits until two worker processes exist. Returns the tool's process
+/// and the process ID of a worker.
 fn start_run(out: &Path) -> (Child, Pid) {
     let mut run = tool();
     run.args(["run", "--workload", "cache", "--time", "10m"]);
@@ -192,7 +195,8 @@ fn all_processes_end_with_the_tool() {
         let dir = tempfile::tempdir().unwrap();
         let (run, _) = start_run(dir.path());
         kill_process(Pid::from_child(&run), signal).unwrap();
-        // All processes of the tool have the same stderr, so it closes when the last one has ended.
+        // All of the tool's processes share one stderr pipe, which closes when the last of them
+        // exits.
         let (sender, output) = mpsc::channel();
         thread::spawn(move || sender.send(run.wait_with_output()));
         let output = output.recv_timeout(Duration::from_secs(60));

@@ -36,7 +36,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<NodeId, Replica>,
-    /// The directories of the nodes, and the incarnations that belong to them.
+    /// Each node's data directory, and the incarnation that belongs to that directory.
     pub(super) directories: BTreeMap<NodeId, (TempDir, u64)>,
     /// The nodes that start at a new address.
     pub(super) moved: BTreeSet<NodeId>,
@@ -310,7 +310,7 @@ async fn write_log(wal: Wal) {
     }
 }
 
-/// Calls `look` until it returns a value.
+/// Polls `look` until it returns a value.
 pub(super) async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let polling = async {
         loop {
@@ -325,7 +325,7 @@ pub(super) async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T
         .unwrap_or_else(|_| panic!("timed out after {TIMEOUT:?}: {what}"))
 }
 
-/// An operation with a new request id.
+/// Wraps an operation in a command with a new request ID.
 pub(super) fn request(replica: &Replica, op: Op) -> Command {
     let request = Some(Request {
         id: RequestId::from_bits(rand::random()),
@@ -339,7 +339,7 @@ pub(super) fn request(replica: &Replica, op: Op) -> Command {
     }
 }
 
-/// Sends an operation, and retries it with the same request id until there is a reply.
+/// Sends an operation, and retries it with the same request ID until there is a reply.
 pub(super) async fn send(replica: &Replica, op: Op) -> Reply {
     let command = request(replica, op);
     let started = clock::now();

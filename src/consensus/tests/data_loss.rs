@@ -1,4 +1,4 @@
-//! Nodes that have lost data, or have different data than the other nodes.
+//! Nodes that have lost data, or whose data differs from that of the other nodes.
 
 use std::fs;
 use std::path::Path;
@@ -45,7 +45,8 @@ async fn member_that_has_lost_the_end_of_its_log_is_rejected() {
     })
     .await;
     cluster.stop(follower).await;
-    // Overwriting the files in place keeps their IDs, so the node itself cannot notice the loss.
+    // Overwriting the files in place preserves their IDs, so the node cannot detect the loss on its
+    // own.
     copy(older.path(), &directory);
     let started = cluster.try_start(follower).await;
     assert!(

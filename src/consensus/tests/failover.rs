@@ -179,7 +179,7 @@ async fn stopped_node_is_dialed_with_pauses() {
         number += 1;
     }
     let dialed = cluster.network.refused() - before;
-    // With backoff, there are a few attempts a second. Without it, there would be thousands.
+    // With backoff, there are a few attempts per second. Without it, there would be thousands.
     assert!(dialed < 60, "{dialed} attempts");
     cluster.start(down).await;
     cluster.agree().await;
@@ -261,7 +261,8 @@ async fn snapshots_are_requested_while_the_log_is_too_long() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let replica = &cluster.nodes[&1];
     let session = open_session(replica, 60_000).await;
-    // The bytes of log entries since the last snapshot: always too many in this test.
+    // The size of the log since the last snapshot, in bytes. In this test, it always exceeds the
+    // limit.
     let uncovered = watch::Sender::new(u64::MAX);
     let raft = replica.inner.raft.clone();
     let requests = compaction::snapshot_when_needed(raft, uncovered.subscribe(), 1);

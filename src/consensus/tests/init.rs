@@ -1,4 +1,4 @@
-//! Clusters are created once, and nodes never belong to two of them.
+//! A cluster is created only once, and a node never belongs to two clusters.
 
 use std::time::Duration;
 
@@ -124,7 +124,7 @@ async fn old_nodes_stop_when_they_meet_the_recovered_cluster() {
     let mut cluster = Cluster::three().await;
     cluster.stop(1).await;
     recover(&cluster, 1);
-    // Nodes 2 and 3 still have a majority of the old cluster.
+    // Nodes 2 and 3 still form a majority of the old cluster.
     let session = open_session(&cluster.nodes[&2], 600_000).await;
     granted(&cluster.nodes[&2], session, "held").await;
     cluster.start(1).await;

@@ -1,4 +1,4 @@
-//! Nodes join and leave the cluster, lose their disk, and become leader on request.
+//! Nodes join and leave the cluster, lose their disks, and become the leader on request.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -120,7 +120,8 @@ async fn voters_change_without_joint_consensus() {
     cluster.stop_all().await;
 }
 
-/// The fix for the 2015 bug in single-server changes. openraft enforces it, and we rely on that.
+/// This rule fixes the bug in Raft's single-server membership changes that was found in 2015.
+/// openraft enforces the rule, and lockring relies on that.
 #[tokio::test(start_paused = true)]
 async fn leader_changes_no_members_before_it_commits_in_its_own_term() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
@@ -172,7 +173,7 @@ async fn removed_voter_campaigns_until_its_removal_is_committed() {
     }
     cluster.stop(removed).await;
 
-    // The remaining node needs the vote of the removed one, but has the shorter log.
+    // The remaining node needs the removed node's vote, but has a shorter log than that node.
     cluster.start(removed).await;
     cluster.start(remaining).await;
     let is_alone = || (members(&cluster, remaining) == [(remaining, true)]).then_some(());
@@ -212,7 +213,8 @@ async fn unsafe_or_outdated_membership_change_is_rejected() {
 async fn node_that_does_not_support_the_next_entry_cannot_join() {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     cluster.start(2).await;
-    // As if all members supported a level that node 2 does not. The next log entry enables it.
+    // Simulate that all members support a feature level that node 2 does not support. The next log
+    // entry enables that level.
     let replica = &cluster.nodes[&1];
     let applied = &replica.inner.applied;
     applied.level.store(level::latest() + 1, Ordering::Relaxed);
@@ -229,8 +231,8 @@ async fn leader_does_not_use_the_feature_level_of_an_earlier_term() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
     let next = cluster.follower().await;
-    // As if this node had led before, when all members supported a level that they do not support
-    // now.
+    // Simulate that this node was the leader at a time when all members supported a feature level
+    // that they no longer support.
     let applied = &cluster.nodes[&next].inner.applied;
     applied.level.store(level::latest() + 1, Ordering::Relaxed);
     cluster.nodes[&leader].transfer(Some(next)).await.unwrap();
@@ -353,7 +355,7 @@ async fn change_that_loses_its_majority_is_reported_as_unknown_until_it_takes_ef
     cluster.stop(down).await;
     cluster.stop(removed).await;
     let replica = &cluster.nodes[&leader];
-    // As if the nodes had stopped after the check for a majority.
+    // Simulate that the nodes stopped just after the leader had checked for a majority.
     let removal = ChangeMembers::RemoveVoters([removed].into());
     let current = replica.inner.links.membership().unwrap();
     let first = replica
@@ -401,7 +403,8 @@ async fn leadership_is_transferred_to_the_requested_node() {
     cluster.stop_all().await;
 }
 
-/// Regression test: a node that had been re-elected resigned again for each queued request.
+/// Regression test: a node that had been re-elected gave up leadership again for each transfer
+/// request that was still queued.
 #[tokio::test(start_paused = true)]
 async fn queued_transfer_fails_if_the_term_has_ended() {
     let mut cluster = Cluster::three().await;
@@ -440,8 +443,8 @@ async fn only_one_transfer_is_admitted_at_a_time() {
     cluster.stop_all().await;
 }
 
-/// Regression test: the node gave definite answers, although the other nodes could have elected a
-/// new leader.
+/// Regression test: an isolated leader returned definite results, although the other nodes could
+/// have elected a new leader.
 #[tokio::test(start_paused = true)]
 async fn isolated_leader_neither_confirms_nor_refuses_a_transfer() {
     let mut cluster = Cluster::begin(&[1, 2], RaftSettings::default()).await;
@@ -467,7 +470,7 @@ async fn transfer_fails_as_unready_if_the_leader_is_deposed_meanwhile() {
     let to = cluster.follower().await;
     let replica = &cluster.nodes[&leader];
     assert_eq!(replica.transfer(Some(to)).await, Ok(to));
-    // The inner method is what continues after the checks of leadership have passed.
+    // The inner method is the part of a transfer that runs after the leadership checks have passed.
     let transferred = replica.inner.transfer(Some(to)).await;
     assert_eq!(transferred, Err(MembershipError::Unready));
     cluster.stop_all().await;
@@ -477,8 +480,8 @@ async fn transfer_fails_as_unready_if_the_leader_is_deposed_meanwhile() {
 async fn leadership_is_not_transferred_to_a_node_that_is_down() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
-    // If both followers are up to date, a transfer prefers the one with the higher id. So this test
-    // stops that one.
+    // If both followers are up to date, a transfer prefers the follower with the higher ID, so stop
+    // that follower.
     let down = *cluster.nodes.keys().rfind(|id| **id != leader).unwrap();
     cluster.stop(down).await;
     let replica = &cluster.nodes[&leader];
@@ -503,7 +506,7 @@ async fn transfer_ends_early_if_the_next_leader_stops() {
     raft.shutdown().await.unwrap();
     let (transferred, ()) = tokio::join!(replica.transfer(Some(next)), cluster.stop(next));
     let error = transferred.unwrap_err().to_string();
-    // The error is "has stopped" if the transfer had already begun.
+    // The error is "has stopped" if the transfer had already started.
     let is_early = error.contains("has stopped") || error.contains("is unreachable");
     assert!(is_early, "{error}");
     cluster.stop_all().await;
@@ -532,7 +535,7 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
     cluster.join(third, lost).await;
     granted(&cluster.nodes[&lost], session, "after").await;
     cluster.agree().await;
-    // The node is a voter again: after another one has stopped, the remaining two are a majority.
+    // The node is a voter again: after another node stops, the remaining two form a majority.
     cluster.stop(third).await;
     granted(&cluster.nodes[&lost], session, "and later").await;
 
@@ -597,8 +600,8 @@ async fn returned_node_follows_a_leader_that_has_moved() {
     granted(&cluster.nodes[&down], session, "after").await;
     cluster.agree().await;
 
-    // Another service may use the old address now, and have a certificate for it. The nodes must
-    // reject that certificate, like those for any other address.
+    // Another service may now use the old address, and have a certificate for it. The nodes must
+    // reject that certificate, just like a certificate for any unrelated address.
     let identity = Arc::new(Identity::new("test", moved, 0));
     let target = Target {
         id: down,
@@ -651,8 +654,8 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
     let replica = &cluster.nodes[&leader];
     let session = open_session(replica, 60_000).await;
 
-    // The log is short, so the new node lacks only a few entries. But it never acknowledges any,
-    // so it must not become a voter.
+    // The log is short, so the new node is only a few entries behind. However, the node never
+    // acknowledges an entry, so it must not become a voter.
     let _listener = Listener::start(
         &cluster.network,
         &peer(4),

@@ -1,4 +1,4 @@
-//! A node stops when its disk fails or its Raft task panics, and the others continue.
+//! A node stops when its disk fails or its Raft task panics, and the other nodes continue.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ async fn leader_whose_disk_hangs_shows_it_and_stops() {
     .await;
 
     disk.set_stalled(true);
-    // The disks of the other two nodes are a majority.
+    // The other two nodes form a majority, so the commit does not need the stalled disk.
     granted(&hanging, session, "goes on").await;
     let metrics = hanging.metrics();
     assert!(

@@ -177,7 +177,7 @@ async fn removed_node_in_the_configuration_is_accepted_only_without_a_leader() {
 
     cluster.stop(2).await;
     let stream = connect_until(&cluster, 3, 1, Result::ok).await;
-    // The fallback requires both the id and the address of a configured member.
+    // The fallback requires both the ID and the address of a configured member.
     assert!(connect(&cluster, 3, "billing.internal", 1).await.is_err());
     assert!(connect(&cluster, 9, &peer(3), 1).await.is_err());
 
@@ -200,7 +200,7 @@ async fn newer_membership_closes_the_connection_of_a_node_that_it_excludes() {
     configure(&cluster, 3, &[1, 2, 3, 9]);
     let stream = connect_until(&cluster, 9, 3, Result::ok).await;
 
-    // Two of four voters elect no leader, but node 1 has the newer membership.
+    // Two of four voters cannot elect a leader, but node 1 has the newer membership.
     cluster.start(1).await;
     wait_until_closed(stream).await;
     wait_until_rejected(&cluster, 9, 3).await;

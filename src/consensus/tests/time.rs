@@ -8,14 +8,15 @@ use tokio::time::sleep;
 use super::cluster::{Cluster, open_session, send};
 use crate::consensus::{MembershipError, RaftSettings};
 
-/// How long nothing happens before the leader changes.
+/// How long the cluster is idle before the leader changes.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// The most cluster time that a leader failure may lose: the maximum age of the last entry while a
-/// deadline is pending.
+/// The most cluster time that a leader failure may lose. This is the maximum interval between log
+/// entries while the next deadline is at most 100 s away, as it is in these tests.
 const LOST_MS_MAX: u64 = 1_000;
 
-/// Opens a session, so that a deadline is pending, and returns the time after a quiet period.
+/// Opens a session, so that a deadline is pending, and returns the cluster time after an idle
+/// period.
 async fn time_after_quiet_period(cluster: &Cluster) -> ClusterTime {
     let leader = &cluster.nodes[&cluster.leader().await];
     open_session(leader, 60_000).await;

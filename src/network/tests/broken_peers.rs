@@ -6,11 +6,11 @@ use super::*;
 use crate::network::memory::PIPE_BYTES;
 use crate::network::transport::Acceptor;
 
-/// The kind of a hello, as in `../hello.rs`.
+/// The frame kind of a hello, as defined in `../hello.rs`.
 const KIND_HELLO: u8 = 1;
 /// The body length of the challenge that the listener sends first on each connection.
 const CHALLENGE_BODY_BYTES: usize = 28;
-/// The frame has 13 bytes before its body.
+/// The length of the challenge frame, including its 13-byte header.
 const CHALLENGE_BYTES: usize = 13 + CHALLENGE_BODY_BYTES;
 
 /// Accepts a connection, completes the handshake, and then does nothing.

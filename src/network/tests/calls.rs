@@ -144,11 +144,11 @@ async fn hint_ends_the_pause_between_attempts() {
     let dialer = Dialer::new(Arc::new(network.clone()), Arc::new(identity(1)), limits);
     let calls = dialer.calls(target(2, "two"), 0);
     wait_for_link(&calls, |link| matches!(link, Link::Down { .. })).await;
-    // After an hour, the backoff is so long that the test would notice a missed hint.
+    // After an hour, the backoff is so long that the test would fail if the hint were ignored.
     tokio::time::sleep(Duration::from_secs(3600)).await;
     let mut link = calls.link();
     link.mark_unchanged();
-    // The next attempt fails, and the next backoff begins.
+    // The next attempt fails, and the next backoff starts.
     link.changed().await.unwrap();
     let _listener = serve(&network, "two", &Arc::default()).await;
     assert!(

@@ -33,7 +33,7 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for Counting<W> {
     }
 }
 
-/// Two connected streams, and the number of writes of the first one.
+/// Returns two connected streams, and a counter of the first stream's writes.
 fn connected() -> (FrameStream, FrameStream, Arc<AtomicUsize>) {
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
     let writes = Arc::new(AtomicUsize::new(0));

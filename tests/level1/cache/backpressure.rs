@@ -1,4 +1,5 @@
-//! The memory of a node under load: clients wait for it, and only stalled clients lose it.
+//! Memory use of a cache node under load. Clients wait for memory to become available, and only
+//! stalled clients are disconnected to free memory.
 
 use std::io;
 
@@ -37,7 +38,7 @@ async fn send_then_read(address: &str, requests: &[u8], times: usize) -> io::Res
     Ok(replies)
 }
 
-/// Regression test: small transactions were refused, or executed for only some of their keys.
+/// Regression test: small transactions were rejected, or were executed for only some of their keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_clients_are_disconnected_and_no_other_command_fails() {
     let setup = Setup::new().await;
@@ -49,8 +50,8 @@ async fn stalled_clients_are_disconnected_and_no_other_command_fails() {
     let () = client.set("large", &large).await.unwrap();
     let () = client.set("page", &page).await.unwrap();
 
-    // Together, these need more than large connections can get. Some do not read, and the others
-    // idle in a transaction.
+    // Together, these clients need more memory than is available to large connections. Some do not
+    // read their replies, and the rest are idle in an open transaction.
     let unread = packed("MGET", &["large"; 3]);
     let open = [&b"MULTI\r\n"[..], &packed("SET", ("other", &large))].concat();
     let mut stalled = Vec::new();
@@ -80,7 +81,8 @@ async fn stalled_clients_are_disconnected_and_no_other_command_fails() {
         .await;
 }
 
-/// Regression test: these connections waited for further permits, so they never counted as stalled.
+/// Regression test: the connections of clients that did not read were waiting for additional memory
+/// permits, so they were never treated as stalled.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_clients_that_do_not_read_their_pipelines_do_not_starve_another() {
     let setup = Setup::new().await;
@@ -111,7 +113,7 @@ async fn burst_of_large_transactions_completes_within_the_memory_bound() {
     let transaction = [&b"MULTI\r\n"[..], &Vec::from_iter(sets), b"EXEC\r\n"].concat();
     let before = memory(&nodes[0], "VmHWM:");
 
-    // The first node gets 448 MiB of requests at the same time.
+    // The first node receives 448 MiB of requests concurrently.
     let clients = (0..CLIENTS).map(|nth| {
         let node = if nth < 8 { &nodes[1] } else { &nodes[0] };
         send_then_read(&node.address, &transaction, 1)
@@ -150,18 +152,18 @@ async fn pipeline_that_is_sent_before_reading_completes_or_is_disconnected() {
         .await;
 }
 
-/// Regression test: each node could add 64 MiB.
+/// Regression test: the limit applied per node, so each node could add 64 MiB to the reply.
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_of_all_nodes_count_toward_the_limit_of_a_transaction() {
     let setup = Setup::new().await;
-    // The client uses the node that owns most keys. If that node were called by the other one, it
-    // could need so long for its share on a loaded host that the call would time out.
+    // The client connects to the node that owns most of the keys. If the other node forwarded these
+    // keys instead, the call could time out on a loaded host.
     let [_small, large] = setup.start_small_and_large().await;
     let mut client = connect(&large.address).await.unwrap();
     let pairs: Vec<_> = (0..70).map(|key| (key, vec![0_u8; MIB / 10])).collect();
     let () = client.mset(&pairs).await.unwrap();
 
-    // 67 MiB, of which no node has 64.
+    // The replies total 67 MiB, but each node contributes less than 64 MiB.
     let gets = (0..670).flat_map(|nth| packed("GET", nth % 70));
     let transaction = [&b"MULTI\r\n"[..], &Vec::from_iter(gets), b"EXEC\r\n"].concat();
     let later = (0..70).flat_map(|key| packed("GET", key));
@@ -175,7 +177,7 @@ async fn replies_of_all_nodes_count_toward_the_limit_of_a_transaction() {
     assert!(later.starts_with(b"$") && !later.contains(&b'-'));
 }
 
-/// Regression test: 1,000 idle clients kept 729 MiB.
+/// Regression test: the buffers of 1,000 idle clients used 729 MiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_release_their_buffers() {
     let setup = Setup::new().await;

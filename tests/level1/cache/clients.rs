@@ -39,14 +39,15 @@ async fn hello_does_not_change_earlier_replies_of_its_pipeline() {
     assert_eq!(&replies, b"$-1\r\n%");
 }
 
-/// Regression test: Rails ignores the error, and kept serving the old value.
+/// Regression test: the old value remained after the write failed. Rails ignores the error, so it
+/// kept serving that value.
 #[tokio::test]
 async fn write_that_is_too_large_removes_the_old_value() {
     let setup = Setup::new().await;
     let nodes = setup.start(&["a"], &[]).await;
     let mut client = connect(&nodes[0].address).await.unwrap();
 
-    // The second length is above the limit for a whole request.
+    // The second length exceeds the size limit for a whole request.
     for length in [8 << 20, 70 << 20] {
         let value = vec![0_u8; length];
         client.set("k", "old").await.unwrap();
@@ -60,7 +61,7 @@ async fn write_that_is_too_large_removes_the_old_value() {
 }
 
 /// Regression test: phpredis turns an error with the code `ERR` into `false`, so Laravel's rate
-/// limiter let all attempts through.
+/// limiter allowed every attempt.
 #[tokio::test]
 async fn unknown_command_has_an_error_code_of_its_own() {
     let setup = Setup::new().await;
@@ -78,7 +79,7 @@ async fn unknown_command_has_an_error_code_of_its_own() {
     }
 }
 
-/// Regression test: the request was received, but not answered until another one arrived.
+/// Regression test: the node received the request, but did not reply until another request arrived.
 #[tokio::test]
 async fn request_that_arrives_during_a_long_reply_is_answered() {
     let setup = Setup::new().await;
@@ -91,7 +92,7 @@ async fn request_that_arrives_during_a_long_reply_is_answered() {
     stream.read_u8().await.unwrap();
     stream.write_all(b"PING\r\n").await.unwrap();
     stream.shutdown().await.unwrap();
-    // The node reads from the first connection before it answers this one.
+    // The node reads the `PING` from `stream` before it replies to this command.
     client.exists("k").await.unwrap();
 
     let mut replies = Vec::new();
@@ -100,7 +101,7 @@ async fn request_that_arrives_during_a_long_reply_is_answered() {
 }
 
 /// Writes the same value to many keys in transactions, in the middle of a long pipeline, while
-/// another client reads two keys of the same node.
+/// another client reads two keys that belong to the same node.
 #[tokio::test]
 async fn transaction_is_atomic_at_each_node() {
     let setup = Setup::new().await;

@@ -17,7 +17,7 @@ use crate::support::cache::{CacheNode, Setup, TIMEOUT, connect, ring, settled};
 use crate::support::calls::despite_elections;
 use crate::support::metrics;
 
-/// With this TTL, a node counts as dead after 2 s without a byte.
+/// With this TTL, a cache node treats a peer as down after 2 s without receiving any data from it.
 const TTL: &str = "32s";
 
 /// The node `near` reaches the node `far` through a proxy.
@@ -26,9 +26,9 @@ struct Pair {
     near: CacheNode,
     far: CacheNode,
     link: Proxy,
-    /// `far` can start again at its port.
+    /// Reserves the port of `far`, so that `far` can restart on the same port.
     _port: ReservedPort,
-    /// A client of `near`, and a key of `far`.
+    /// A connection to `near`. `key` is a key that `far` owns.
     client: MultiplexedConnection,
     key: String,
 }
@@ -41,7 +41,7 @@ impl Pair {
         let address = port.address;
         let link = Proxy::open(proxy, address, Duration::ZERO).unwrap();
 
-        // With this weight, few slots have to move.
+        // With this weight, few slots have to migrate.
         let near = setup.start_one("near", &["--ttl", ttl, "--weight", "16"]);
         let listen = address.to_string();
         let announce = link.address().to_string();
@@ -76,7 +76,7 @@ impl Pair {
         settled(&self.setup.cluster.api(1), &["near"]).await;
     }
 
-    /// Starts `far` again, behind a link that delays each piece of 16 KiB by 16 ms.
+    /// Restarts `far` behind a link that delays each 16 KiB chunk by 16 ms.
     fn rejoin_far_slowly(&self) -> CacheNode {
         let slow = Flow::Delayed(Duration::from_millis(16));
         self.link.change(|link| link.upstream = slow);
@@ -85,14 +85,14 @@ impl Pair {
         self.setup.start_one("far", &options)
     }
 
-    /// Writes the key. The first attempts can fail on a busy machine.
+    /// Writes the key, with retries, because the first attempts can fail on a loaded host.
     async fn set(&mut self, value: &[u8]) {
         let set = async || self.client.set::<_, _, ()>(&self.key, value).await.ok();
         wait_for("a write", TIMEOUT, set).await.unwrap();
     }
 }
 
-/// Regression test: the write that had failed was delivered later, and its value returned.
+/// Regression test: a write that had failed was delivered later, and overwrote the newer value.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_has_failed_does_not_replace_a_later_one() {
     let mut pair = Pair::start(TTL).await;
@@ -106,14 +106,15 @@ async fn write_that_has_failed_does_not_replace_a_later_one() {
         let request = request.arg(&pair.key).arg(expected);
         request.exec_async(&mut direct).await.unwrap();
         pair.link.change(|link| link.upstream = Flow::Normal);
-        // Nothing shows that the write has arrived.
+        // The arrival of the delayed write cannot be observed, so sleep instead.
         sleep(Duration::from_secs(1)).await;
         let value: Option<String> = direct.get(&pair.key).await.unwrap();
         assert_eq!(value.as_deref(), expected);
     }
 }
 
-/// Regression test: after a sixteenth of the TTL, the other node answered that there is no value.
+/// Regression test: a read returned a cache miss when the key's owner had been unresponsive for
+/// only a sixteenth of the TTL.
 #[tokio::test(flavor = "multi_thread")]
 async fn read_waits_for_a_silent_node() {
     let mut pair = Pair::start("9s").await;
@@ -126,7 +127,8 @@ async fn read_waits_for_a_silent_node() {
     assert!(begun.elapsed() >= Duration::from_secs(2));
 }
 
-/// Regression test: the command had run, and a client that sent it again counted twice.
+/// Regression test: a node that was shutting down executed a command without replying, so a client
+/// that retried the command incremented its counter twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_stops_answers_the_commands_that_it_has_begun() {
     let mut pair = Pair::start("1h").await;
@@ -152,11 +154,11 @@ async fn node_that_stops_answers_the_commands_that_it_has_begun() {
     }
 }
 
-/// Regression test: a node counted as dead while a long request or response was on its way.
+/// Regression test: a node was treated as down while a large request or response was in transit.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_value_passes_a_slow_link() {
     let mut pair = Pair::start(TTL).await;
-    // The proxy forwards 256 pieces in each direction.
+    // The proxy forwards 256 chunks in each direction.
     let value = vec![7; 4 << 20];
     let slow = Flow::Delayed(Duration::from_millis(18));
     pair.link.change(|link| {
@@ -171,7 +173,8 @@ async fn large_value_passes_a_slow_link() {
     wait_for("the value", TIMEOUT, is_read).await.unwrap();
 }
 
-/// Regression test: the old node closed 128 slots at once, and dropped what it had not sent in 7 s.
+/// Regression test: the previous owner migrated 128 slots in a single step, and dropped the values
+/// that it had not sent within 7 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_migration_of_many_slots_keeps_all_values() {
     let mut pair = Pair::start("1h").await;
@@ -185,7 +188,7 @@ async fn slow_migration_of_many_slots_keeps_all_values() {
         .table
         .clone();
 
-    // One key for each of the first slots that `far` gets when it joins again.
+    // One key for each of the first slots that migrate to `far` when it rejoins.
     let is_far = |slot: &u16| table.owner(*slot).unwrap().as_str() == "far";
     let keys: Vec<_> = (0..)
         .filter(is_far)
@@ -201,13 +204,14 @@ async fn slow_migration_of_many_slots_keeps_all_values() {
         let () = pair.client.set(key, vec![7_u8; 256 << 10]).await.unwrap();
     }
 
-    // The proxy forwards 16 pieces for each value, so all of them need 9 s.
+    // The proxy forwards 16 chunks per value, so migrating all values takes 9 s.
     let _far = pair.rejoin_far_slowly();
     settled(&api, &["far", "near"]).await;
     assert_eq!(pair.client.exists(&keys).await, Ok(keys.len()));
 }
 
-/// Regression test: the old node counted as stalled although bytes flowed, and exited.
+/// Regression test: the previous owner was treated as stalled and exited, although it was still
+/// sending data.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_hand_over_drops_values_and_no_old_one_returns() {
     let mut pair = Pair::start("1h").await;
@@ -221,7 +225,7 @@ async fn slow_hand_over_drops_values_and_no_old_one_returns() {
         let () = pair.client.set(key, vec![7_u8; 1 << 20]).await.unwrap();
     }
 
-    // The proxy forwards 64 pieces for each value, so the slot would need 40 s.
+    // The proxy forwards 64 chunks per value, so migrating the whole slot would take 40 s.
     let mut far = pair.rejoin_far_slowly();
     settled(&api, &["far", "near"]).await;
 
@@ -232,10 +236,10 @@ async fn slow_hand_over_drops_values_and_no_old_one_returns() {
         .wait_logged("near", "dropped keys that could not be migrated")
         .await;
 
-    // Neither the request that was in flight nor the old node may bring a value back.
+    // Neither the in-flight request nor the previous owner may restore a deleted value.
     let () = direct.del(&keys).await.unwrap();
     pair.link.change(|link| link.upstream = Flow::Normal);
-    // Nothing shows that the request has arrived.
+    // The arrival of the delayed request cannot be observed, so sleep instead.
     sleep(Duration::from_secs(1)).await;
     assert_eq!(direct.exists(&keys).await, Ok(0));
 
@@ -245,7 +249,8 @@ async fn slow_hand_over_drops_values_and_no_old_one_returns() {
     assert_eq!(pair.client.exists(&keys).await, Ok(0));
 }
 
-/// Regression test: it got all slots, each batch after a timeout, and none of their values.
+/// Regression test: the unreachable node took over all slots, one batch per timeout, without
+/// receiving any of their values.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_becomes_unreachable_is_stalled_and_leaves() {
     let mut pair = Pair::start("1h").await;
@@ -258,7 +263,8 @@ async fn node_that_becomes_unreachable_is_stalled_and_leaves() {
     despite_elections(drain).await.expect(200).unwrap();
     let is_loading = async || (ring(&api).await?["members"][0]["loading"] == true).then_some(());
     wait_for("a batch", TIMEOUT, is_loading).await.unwrap();
-    // Otherwise it would finish its drain, and a node that is alone need not be reached.
+    // Otherwise, `near` would finish draining. `far` would then be the only member, and would not
+    // need to be reachable.
     pair.near.signal(Signal::STOP);
     let stalled = async || {
         let row = ring(&api).await?["members"][0].take();
@@ -273,7 +279,7 @@ async fn node_that_becomes_unreachable_is_stalled_and_leaves() {
     pair.near.drained(&pair.setup.cluster).await;
 }
 
-/// Regression test: this took a minute.
+/// Regression test: the cache node took a minute to shut down.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_stops_although_the_lock_cluster_is_silent() {
     let mut setup = Setup::new().await;
@@ -287,7 +293,7 @@ async fn node_stops_although_the_lock_cluster_is_silent() {
     assert!(ended.unwrap().success());
 }
 
-/// Regression test: it refused all writes forever.
+/// Regression test: the cache node kept running, and rejected all writes forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_exits_if_the_lock_cluster_is_created_again() {
     let mut setup = Setup::new().await;

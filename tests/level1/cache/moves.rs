@@ -1,4 +1,5 @@
-//! Values while nodes join, leave, pause and die, and while the lock cluster is silent.
+//! What happens to cached values when nodes join, leave, pause or die, and when the lock cluster is
+//! unresponsive.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
@@ -15,7 +16,7 @@ use super::load::Load;
 use crate::support::cache::values::{VALUES, outlast_a_silent_cluster, read_all, write_all};
 use crate::support::cache::{Setup, TIMEOUT, command, command_at, connect, settled};
 
-/// The share of the values that must stay, in percent.
+/// The percentage of the values that must be retained.
 const STAY: usize = 99;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,18 +53,19 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
     load.next_round().await;
     let seen = load.report("growth");
     assert_eq!(seen.lost, 0, "{seen:?}");
-    // On a busy machine, a node can take too long.
+    // On a loaded host, some requests can time out.
     assert!(seen.failed <= seen.counted / 50, "{seen:?}");
 
     let mut connection = connect(&nodes[4].address).await.unwrap();
     let left = read_all(&mut connection).await;
     println!("{left} of {VALUES} values are left");
     assert_eq!(left, VALUES);
-    // Every key that can be read can be found.
+    // `KEYS` lists every key that can be read.
     let scanned: Vec<String> = connection.keys("value:*").await.unwrap();
     assert_eq!(scanned.len(), left);
 
-    // Regression test: values were lost if their destination began to drain, too.
+    // Regression test: values were lost if the node that they were migrating to also started to
+    // drain.
     let mut leaving = nodes.split_off(3);
     load.use_nodes(&nodes);
     for node in &leaving {
@@ -77,8 +79,8 @@ async fn values_stay_during_a_rolling_restart_and_a_growth() {
     assert_eq!(read_all(&mut connection).await, VALUES);
 }
 
-/// Each pipeline increments every counter three times, while slots move to the client's node and
-/// away from it. A reordered operation would get the reply of another one.
+/// Each pipeline increments every counter three times, while slots migrate to and from the client's
+/// node. If operations were reordered, a counter's replies would not be consecutive.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_for_one_key_stay_in_order_while_its_slot_migrates() {
     const COUNTERS: usize = 1_000;
@@ -93,7 +95,7 @@ async fn commands_for_one_key_stay_in_order_while_its_slot_migrates() {
 
     let count = async {
         loop {
-            // On a busy machine, a slot can be closed for so long that a write fails.
+            // On a loaded host, a migrating slot can be unavailable for so long that a write fails.
             let Ok(replies) = pipeline.query_async::<Vec<u64>>(&mut client).await else {
                 continue;
             };
@@ -114,7 +116,7 @@ async fn commands_for_one_key_stay_in_order_while_its_slot_migrates() {
     }
 }
 
-/// Regression test: values that arrived at a full node were the first to be evicted.
+/// Regression test: values that had migrated to a full node were the first to be evicted.
 #[tokio::test(flavor = "multi_thread")]
 async fn values_in_use_stay_if_they_move_to_a_full_node() {
     let setup = Setup::new().await;
@@ -140,7 +142,7 @@ async fn values_in_use_stay_if_they_move_to_a_full_node() {
     assert!(left >= before * STAY / 100, "{left} of {before}");
 }
 
-/// A load balancer uses a node as soon as it listens.
+/// A load balancer sends clients to a node as soon as the node is listening.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_serve_clients_while_they_join() {
     let setup = Setup::new().await;
@@ -151,7 +153,7 @@ async fn nodes_serve_clients_while_they_join() {
         let port = ReservedPort::open().unwrap();
         let address = port.address.to_string();
         let mut command = Command::from(command_at(&setup.cluster, member, &address));
-        // No session expires on a loaded host.
+        // The long TTL keeps the session from expiring on a loaded host.
         command.args(["--ttl", "1h"]).kill_on_drop(true);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         joining.push((command.spawn().unwrap(), port));
@@ -161,13 +163,13 @@ async fn nodes_serve_clients_while_they_join() {
         failed = clients.join_next() => panic!("{failed:?}"),
         () = async {
             setup.has_members(4).await;
-            // The first slots move.
+            // Give the first slots time to migrate.
             sleep(Duration::from_millis(500)).await;
         } => {}
     }
 }
 
-/// Writes to a node as soon as it listens. Returns the first error.
+/// Writes to a node as soon as it is listening. Returns the first error.
 async fn write_from_the_start(address: String) -> RedisError {
     let mut connection = loop {
         match connect(&address).await {
@@ -202,7 +204,7 @@ async fn dead_node_costs_only_its_own_values() {
         let key = format!("probe:{is_served}");
         let written: RedisResult<()> = connection.set(&key, 1).await;
         slowest = slowest.max(asked.elapsed());
-        // Begins again with the first key until all of them were written in one go.
+        // After a failure, start over with the first key, until all writes succeed in a row.
         is_served = if written.is_ok() { is_served + 1 } else { 0 };
         assert!(
             begun.elapsed() < TIMEOUT,
@@ -218,7 +220,7 @@ async fn dead_node_costs_only_its_own_values() {
     assert!(left > VALUES / 2, "{left}");
 }
 
-/// No other node can get the slots, so it does not matter how late this one is back.
+/// No other cache node can take over the slots, so it does not matter how late this node rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn values_stay_while_the_lock_cluster_is_silent() {
     outlast_a_silent_cluster(&["a"]).await;
@@ -239,7 +241,7 @@ async fn node_that_others_cannot_reach_gets_no_keys() {
     settled(&setup.cluster.api(1), &["a"]).await;
 }
 
-/// Regression test: the message blamed `--announce`.
+/// Regression test: the error message wrongly blamed `--announce`.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_a_new_password_says_how_to_change_it() {
     let setup = Setup::new().await;
@@ -258,7 +260,7 @@ async fn node_with_a_new_password_says_how_to_change_it() {
     setup.start(&["b"], &["--password", "new"]).await;
 }
 
-/// Regression test: the second node waited without a message.
+/// Regression test: the second node waited for the member name without logging why.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_reports_that_another_one_has_its_name() {
     let setup = Setup::new().await;
@@ -272,8 +274,8 @@ async fn node_reports_that_another_one_has_its_name() {
     second.wait().unwrap();
 }
 
-/// Regression test: the new process answered that the slots were on their way, so each read was
-/// repeated for 2 s.
+/// Regression test: the restarted process replied that its predecessor's slots were still
+/// migrating, so each read was retried for 2 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_do_not_wait_for_a_node_that_was_started_again() {
     let setup = Setup::new().await;
@@ -283,7 +285,8 @@ async fn reads_do_not_wait_for_a_node_that_was_started_again() {
     settled(&setup.cluster.api(1), &["a"]).await;
     let other = setup.start_one("b", &["--metrics", &metrics]);
     drop(dead);
-    // As in a new container, it cannot report the death.
+    // Disable liveness files, so that the new process cannot report the death of the old one, as in
+    // a new container.
     let mut again = Command::from(command_at(&setup.cluster, "a", &address));
     let _again = again
         .env("LOCKRING_LIFE_DIR", "")

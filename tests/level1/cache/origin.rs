@@ -1,5 +1,5 @@
-//! Loading missing values from the origin, which is an HTTP server: a thousand concurrent requests
-//! for a key cause only one request to the origin.
+//! Loading missing values from the origin, which is an HTTP server. A thousand concurrent requests
+//! for a key cause only about one request to the origin per cache node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,11 +66,11 @@ async fn a_thousand_concurrent_gets_of_a_missing_key_load_it_about_once() {
     let options = ["--origin", &origin.url];
     let nodes = setup.start(&["a", "b", "c"], &options).await;
 
-    // Several keys, so that they probably have different owners.
+    // Use multiple keys, which probably have different owners.
     for key in ["cold-1", "cold-2", "cold-3"] {
         origin.answers.send_replace(false);
         // First send all requests except for their last byte, so that they can be completed
-        // together. Otherwise, the first ones might time out while they wait for the origin.
+        // together. Otherwise, the earliest requests might time out while they wait for the origin.
         let mut connections = Vec::new();
         for nth in 0..REQUESTS {
             let address = &nodes[nth % nodes.len()].address;
@@ -97,6 +97,7 @@ async fn a_thousand_concurrent_gets_of_a_missing_key_load_it_about_once() {
     let asked = origin.asked.lock().clone();
     println!("{REQUESTS} requests for each: {asked:?}");
     assert_eq!(asked.len(), 3);
-    // Each node loads it once. If a response arrives just then, one more request may follow.
+    // Each of the three nodes loads a key once, or twice if a request races with the origin's
+    // response.
     assert!(asked.values().all(|calls| *calls <= 6), "{asked:?}");
 }

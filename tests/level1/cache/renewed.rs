@@ -1,4 +1,4 @@
-//! A cache node follows the files with its certificate and its access token.
+//! A cache node reloads its certificate and its access token when their files change.
 
 use std::fs;
 
@@ -60,7 +60,7 @@ async fn node_loads_a_renewed_certificate_and_token() {
         .await
         .unwrap();
 
-    // The token keeps its name, and so its sessions.
+    // The access token keeps its name, and therefore keeps its sessions.
     let new = token("new", "permissions = ['read', 'lock']").replace("new", "old");
     fs::write(file("token"), "new").unwrap();
     for id in cluster.ids() {

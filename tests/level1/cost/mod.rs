@@ -1,12 +1,13 @@
 //! A fuzzer for the cost of requests.
 //!
-//! It sends random requests of both protocols to a node with four workers. They follow the grammar,
-//! and aim at its limits. It fails if a request keeps a serving thread busy for too long in one
-//! step, or if the node takes memory that its metrics do not count.
+//! The fuzzer sends random HTTP and Redis requests to a node with four worker threads. The requests
+//! follow the protocol's grammar, and probe its limits. The test fails if a request occupies a
+//! worker thread for too long in a single poll, or if the node uses memory that its metrics do not
+//! account for.
 //!
 //! | variable | default | |
 //! |---|---|---|
-//! | `COST_BINARY` | the debug build | an optimized build, whose steps may take 10 ms, not 1 s |
+//! | `COST_BINARY` | the debug build | an optimized build, whose polls may take 10 ms, not 1 s |
 //! | `COST_SEEDS` | `50..59`, in `tests/run` `0..60` | the cases to run, or `7..8` for only one |
 
 mod http;
@@ -21,37 +22,40 @@ use jepsen_lite::short_or_thorough;
 use node::{Node, Request, SILENCE};
 use sizes::Sizes;
 
-/// A new node begins after so many cases, because they destroy what it was prepared with.
+/// The node is replaced after this many cases, because the cases destroy the state that it was
+/// prepared with.
 const CASES_PER_NODE: u64 = 60;
-/// The connections that send a request together, and those that wait for its effect.
+/// The number of connections that send the same request concurrently. `LISTENERS` is the number of
+/// connections that wait for a request's effect.
 const CROWD: usize = 400;
 const LISTENERS: usize = 1_000;
-/// The connections whose requests wait for each other.
+/// The number of connections whose requests block each other.
 const RIVALS: usize = 100;
-/// Cases that have found a defect. Each thorough run begins with them.
+/// The seeds of cases that have found a bug. Each thorough run starts with these cases.
 const REGRESSIONS: [u64; 6] = [
     // Watchers of rings without members.
     1_798_429_135,
     // A crowd sends a large request to the Redis port.
     1_798_429_295,
-    // `SUBSCRIBE` with many channels whose names have control characters.
+    // `SUBSCRIBE` with many channels whose names contain control characters.
     1_798_429_496,
-    // Streams begin in the history, which has a revision with thousands of events.
+    // Event streams start in the history, which contains a revision with thousands of events.
     1_798_444_919,
     // A crowd sends batches of small requests.
     1_798_445_784,
-    // A key of a megabyte.
+    // A 1 MB key.
     1_798_449_301,
 ];
 
-/// A request, and who else is connected.
+/// A request, and the other clients that are connected while it runs.
 struct Case {
     request: Request,
     /// Requests that wait for messages, events or changes.
     listeners: Vec<Request>,
-    /// If a crowd sends the request: how many of its bytes. It reads no replies.
+    /// If set, a crowd of connections also sends this many bytes of the request. The crowd reads no
+    /// replies.
     crowd_sends: Option<usize>,
-    /// For how long the memory can stand still although it is still growing.
+    /// How long the node's memory use can remain flat before it continues to grow.
     pause: Duration,
 }
 
@@ -89,7 +93,7 @@ impl Case {
         }
     }
 
-    /// Returns what was wrong, if anything.
+    /// Runs the case, and returns a description of the problem if it finds one.
     async fn run(&self, node: &Node, step_seconds_max: &str) -> Option<String> {
         let before = node.metrics().await;
         let mut open = Vec::new();
@@ -116,8 +120,9 @@ impl Case {
         let growth = |name| during.get(name) - before.get(name);
         let taken = growth("resident_memory_bytes");
         let counted = growth("stored_bytes").max(0.0) + during.get("token_in_flight_bytes");
-        // The allocator keeps freed memory. The rest is for small connections, and for the log and
-        // the history, which have limits of their own.
+        // The factor of 2 allows for freed memory that the allocator retains. The rest of the
+        // allowance is for small connections, and for the log and the history, which have their own
+        // limits.
         let allowed = 2.0 * counted + (connections as f64 * 100.0 + 100_000.0) * 1024.0;
         let longer = |metrics: &node::Metrics| {
             let bucket = format!("slow_poll_duration_seconds_bucket{{le=\"{step_seconds_max}\"}}");
@@ -131,7 +136,8 @@ impl Case {
     }
 }
 
-/// Whether the requests of a case wait for each other. They keep their node busy for long.
+/// Whether the requests of a case block each other. Such requests keep the node busy for a long
+/// time.
 const fn has_rivals(seed: u64) -> bool {
     seed % CASES_PER_NODE == CASES_PER_NODE - 1
 }
@@ -164,8 +170,8 @@ async fn no_request_keeps_a_thread_or_takes_uncounted_memory() {
         if std::mem::replace(&mut is_used_up, has_rivals(seed)) {
             node = Node::start(&binary).await;
         }
-        // A finding counts if it happens three times, on new nodes. CPU time is not exact, because
-        // it includes page faults, and the time that a virtual machine loses.
+        // A finding is reported only if it occurs three times, with a new node for each retry. CPU
+        // time is imprecise, because it includes page faults and a virtual machine's steal time.
         for attempt in 1..=3 {
             let case = Case::new(seed, &node);
             println!("seed {seed}: {}", case.request);

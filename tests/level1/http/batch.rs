@@ -1,4 +1,4 @@
-//! `POST /v1/batch`, which sends several requests at once.
+//! `POST /v1/batch`, which combines multiple requests in one HTTP request.
 
 use std::time::Duration;
 
@@ -46,7 +46,8 @@ async fn each_request_of_a_batch_has_its_own_response() {
     assert_eq!(responses[5]["body"]["field"], "unknown");
     assert!(responses[0]["revision"].as_u64().unwrap() > 0);
 
-    // A repetition is recognized by its key, in another batch and as a single request.
+    // A duplicate is recognized by its idempotency key, whether it arrives in another batch or as
+    // an individual request.
     let again = send(&node, json!([acquire("a")])).await;
     assert_eq!(again[0]["body"]["replayed"], true);
     assert_eq!(again[0]["body"]["fence"], responses[0]["body"]["fence"]);
@@ -74,7 +75,8 @@ async fn wait_of_a_batch_is_continued_by_a_single_request() {
     node.stop().await;
 }
 
-/// Regression test: the key was ignored, so a retry of the batch took effect again.
+/// Regression test: the batch's idempotency key was ignored, so a retry of the batch took effect a
+/// second time.
 #[tokio::test]
 async fn key_of_a_whole_batch_is_invalid() {
     let node = Node::alone().await;

@@ -1,4 +1,4 @@
-//! Incomplete, slow, invalid and too large requests, and idle connections.
+//! Incomplete, slow, invalid and oversized requests, and idle connections.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ async fn node_with_short_timeouts() -> Node {
 /// Reads until the node closes the connection.
 async fn closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // If there is unread data, the node resets the connection. That counts as closed.
+    // If there is unread data, the node resets the connection. Treat a reset as a close.
     let _ = timeout(TIMEOUT, stream.read_to_end(&mut bytes))
         .await
         .expect("the node closes in time");
@@ -128,7 +128,7 @@ fn chunked(path: &str, body: &str) -> Vec<u8> {
     .into_bytes()
 }
 
-/// Regression test: 16 waiters took all permits for large requests, so the release had to wait.
+/// Regression test: 16 waiters held all permits for large requests, which blocked the release.
 #[tokio::test]
 async fn waiters_with_chunked_or_large_bodies_do_not_block_a_release() {
     const WAITERS: usize = 17;
@@ -178,7 +178,7 @@ async fn too_large_head_is_rejected() {
 async fn invalid_http_is_rejected() {
     let node = Node::alone().await;
     let mut stream = TcpStream::connect(node.at).await.unwrap();
-    // The beginning of a TLS handshake.
+    // The start of a TLS handshake.
     stream
         .write_all(b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n")
         .await
@@ -210,7 +210,7 @@ async fn stopping_node_closes_connections_with_incomplete_requests() {
     let head = "POST /v1/sessions HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n\
                 expect: 100-continue\r\ncontent-length: 10\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
-    // The node asks for the body, so it is handling the request.
+    // The node asks for the body, which shows that it is handling the request.
     let mut first = [0; 12];
     stream.read_exact(&mut first).await.unwrap();
     assert_eq!(&first, b"HTTP/1.1 100");
@@ -242,7 +242,7 @@ async fn number_of_rings_is_limited() {
     }
     let refused = create("another").await;
     assert_eq!(refused.problem(429, "limit")["limit"], "rings");
-    // A ring without members does not count.
+    // A ring without members does not count toward the limit.
     let drained = node.post("/v1/rings/r20/members/m/drain", "").await;
     drained.success(200);
     create("another").await.success(200);

@@ -1,4 +1,4 @@
-//! The usual requests and their responses.
+//! Common requests and their responses.
 
 use std::collections::BTreeSet;
 
@@ -134,7 +134,7 @@ async fn lock_is_acquired_read_checked_and_released() {
     assert!(lease["expires_in_ms"].as_u64().unwrap() <= super::node::TTL_MS);
     assert_eq!(answer.header("lockring-fence"), Some(&*fence.to_string()));
 
-    // Acquiring it again returns the same lease.
+    // Acquiring the lock again returns the same lease.
     let again = node.post(&format!("{path}/acquire"), &body).await;
     assert_eq!(again.success(200)["fence"], fence);
 

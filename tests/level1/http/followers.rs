@@ -13,7 +13,7 @@ use super::raw::{TIMEOUT, read, request};
 use super::stream::Stream;
 use crate::support::clock::ignore_pauses;
 
-/// Three nodes: the leader and the followers.
+/// Starts three nodes, and returns the leader followed by the two followers.
 async fn three() -> (Node, Node, Node) {
     let network = Memory::new();
     let of = |id| Node::of(id, &[1, 2, 3], &network, Options::default(), POLL_WINDOW);
@@ -109,9 +109,9 @@ async fn follower_warns_of_an_expiring_session_in_time() {
     let (leader, one, two) = three().await;
     let opened = one.post("/v1/sessions", r#"{"ttl_ms":6000}"#).await;
     let session = opened.success(201)["session"].as_str().unwrap().to_owned();
-    // The warning is due 4,000 ms after the session was opened. If the follower took the time of
-    // the last log entry for the current time, it would send the warning 4,000 ms after the client
-    // opens the stream. By then, the session has expired.
+    // The warning is due 4,000 ms after the session was opened, not after the stream was opened.
+    // The follower needs the current time from the leader: its own state contains only the time of
+    // the last log entry, which would make the warning late.
     sleep(Duration::from_millis(2_200)).await;
     let path = format!("/v1/sessions/{session}/events");
     let mut stream = Stream::open(one.at, &path, "").await;
@@ -132,9 +132,9 @@ async fn nodes_at_the_same_revision_have_the_same_digest() {
         let digest = answer.success(200)["digest"].as_str().unwrap().to_owned();
         (answer.revision(), digest)
     };
-    // Repeats this until all three nodes are at the same revision. They have then applied the same
-    // entries: nothing expires in this test, so each entry has a command, which increases the
-    // revision.
+    // Poll until all three nodes are at the same revision. They have then applied the same
+    // commands, because each command increments the revision. This ignores the entries without
+    // commands, which an idle leader writes every 10 s at this TTL to record the time.
     let same = async || loop {
         let seen = [
             digest(&leader).await,

@@ -1,4 +1,5 @@
-//! Leases: their modes, several locks at once, values, revoke, break and the maximum hold time.
+//! Leases: modes, acquiring multiple locks atomically, values, revoke, break and the maximum hold
+//! time.
 
 use std::time::Duration;
 
@@ -145,7 +146,7 @@ async fn revoked_lease_ends_when_its_session_would_have_expired() {
     let until_end = 1..=5000;
     assert!(until_end.contains(&answer["deadline_in_ms"].as_u64().unwrap()));
 
-    // Renewals keep the session, and tell its client which leases end anyway.
+    // Renewals keep the session alive, and tell the client which leases will end regardless.
     let path = format!("/v1/sessions/{session}/renew");
     let renewed = node.post(&path, "").await.success(200);
     let revoked = &renewed["revoked"][0];
@@ -203,7 +204,8 @@ async fn max_hold_ends_the_lease_of_a_live_session() {
     let node = Node::alone().await;
     let session = node.session("s").await;
     let body = json!({"session": session, "max_hold_ms": 100});
-    // Without these headers, a slow response would be a refusal.
+    // These headers enable long polling. Without them, a slow node would return an error if the
+    // lease had already ended by the time it responded.
     let prefer = "prefer: respond-async\r\nidempotency-key: short\r\n";
     let short = request("POST", "/v1/locks/h/acquire", prefer, &body.to_string());
     let lease = raw(node.at, &short).await.success(200);
@@ -227,7 +229,7 @@ async fn operator_ends_a_session_by_its_first_digits() {
     let path = format!("/v1/sessions/{}?reason=gone%20mad", &session[..8]);
     let ended = node.keyed("DELETE", &path, "op", "").await.success(200);
     assert_eq!(ended["released"][0]["lock"], "o");
-    // Repeating the request is not an error.
+    // Retrying the request is not an error.
     let again = node.keyed("DELETE", &path, "op", "").await.success(200);
     assert_eq!(again["replayed"], true);
     let gone = node.get(&format!("/v1/sessions/{session}")).await;
@@ -253,7 +255,7 @@ fn assert_promises_at_most(ms: u64, response: &Value) {
     assert!(promised.is_some_and(|it| it <= ms), "{response}");
 }
 
-/// Regression test: a holder that trusted `expires_in_ms` overlapped the next one.
+/// Regression test: a holder that relied on `expires_in_ms` overlapped with the next holder.
 #[tokio::test]
 async fn session_for_one_lease_is_promised_no_more_time_than_that_lease() {
     let node = Node::alone().await;

@@ -27,9 +27,9 @@ use tokio_util::sync::CancellationToken;
 use super::raw::{Response, raw, request};
 use crate::support::ELECTION_MS;
 
-/// The default time until a node answers a waiting request with status 202.
+/// The default time after which a node responds to a waiting request with status 202.
 pub(crate) const POLL_WINDOW: Duration = Duration::from_secs(25);
-/// The default TTL in these tests, which is longer than any of them.
+/// The default TTL in these tests, which is longer than any test.
 pub(crate) const TTL_MS: u64 = 3_600_000;
 
 /// How a node serves its clients, and where it stores its log.
@@ -74,7 +74,8 @@ impl Node {
         Self::with(Options::default(), POLL_WINDOW).await
     }
 
-    /// A cluster of one node that remembers at most this many events and outcomes.
+    /// A cluster of one node that retains at most `events_max` events, and as many results in its
+    /// deduplication table.
     pub(crate) async fn forgetful(events_max: u64) -> Self {
         let history_options = history::Options {
             events_max,
@@ -88,8 +89,8 @@ impl Node {
         node
     }
 
-    /// A cluster of one node with these options. After `poll_window`, it answers a waiting request
-    /// with status 202.
+    /// A cluster of one node with these options. After `poll_window`, the node responds to a
+    /// waiting request with status 202.
     pub(crate) async fn with(options: Options, poll_window: Duration) -> Self {
         let node = Self::of(1, &[1], &Memory::new(), options, poll_window).await;
         node.wait_until_leader().await;
@@ -154,7 +155,7 @@ impl Node {
                 founders: founders.clone(),
                 is_known_new: true,
             };
-            // This waits until the others have started.
+            // `init` waits until the other nodes have started.
             let replica = replica.clone();
             tokio::spawn(async move { replica.init(new).await });
         }
@@ -196,7 +197,7 @@ impl Node {
             .unwrap();
     }
 
-    /// Stops the node: first it answers all open requests, then it closes the log.
+    /// Stops the node. It first responds to all in-flight requests, and then closes the log.
     pub(crate) async fn stop(self) {
         self.service.begin_stop();
         self.stop.cancel();
@@ -228,14 +229,14 @@ impl Node {
         raw(self.at, &request(method, path, &header, body)).await
     }
 
-    /// Opens a session and returns its id.
+    /// Opens a session and returns its ID.
     pub(crate) async fn session(&self, owner: &str) -> String {
         let body = format!(r#"{{"owner":"{owner}"}}"#);
         let opened = self.post("/v1/sessions", &body).await.success(201);
         opened["session"].as_str().unwrap().to_owned()
     }
 
-    /// Acquires a lock in a new session. Returns the id of the session and the fence.
+    /// Acquires a lock in a new session. Returns the session ID and the fencing token.
     pub(crate) async fn hold(&self, lock: &str) -> (String, u64) {
         let path = format!("/v1/locks/{lock}/acquire");
         let lease = self.post(&path, "").await.success(200);
@@ -248,7 +249,7 @@ impl Node {
         self.post(&format!("/v1/locks/{lock}/release"), &body).await
     }
 
-    /// Reads a lock until the condition is met.
+    /// Polls a lock until it meets the condition.
     pub(crate) async fn lock_until(&self, lock: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let mut revision = 0;
         let look = async {
@@ -268,7 +269,7 @@ impl Node {
     }
 }
 
-/// The address of a node for connections of other nodes.
+/// Returns a node's peer address.
 fn peer(id: NodeId) -> String {
     format!("peer-{id}")
 }
@@ -300,7 +301,7 @@ async fn replica(
         history: Some(Arc::clone(history)),
         transport: Arc::new(network.clone()),
         limits: PeerLimits::default(),
-        // The fences and revisions of a cluster that begins at this time start at 1.
+        // If a cluster is created at this time, its fencing tokens and revisions start at 1.
         clock: ClusterClock::simulated(|| limits::NUMBERS_SINCE_S * 1000),
         listen: peer(id),
     };

@@ -31,7 +31,8 @@ async fn close(node: &Node, session: &str) {
     node.call("DELETE", &path, "").await.success(200);
 }
 
-/// Releases, takes and confirms slots for these members until none are moving. Returns the ring.
+/// Releases, takes and confirms slots on behalf of these members until no slots are migrating.
+/// Returns the ring.
 async fn settle(node: &Node, members: &[(&str, &str)]) -> Value {
     loop {
         let ring = node.get(RING).await.success(200);
@@ -91,7 +92,7 @@ async fn ring_exists_while_it_has_members() {
     let list = node.get("/v1/rings").await.success(200);
     assert_eq!(list["rings"], json!([{ "ring": "cache", "epoch": epoch }]));
 
-    // The others can take the slots of a member that closes its session.
+    // When a member closes its session, the other members can take over its slots.
     close(&node, &b).await;
     let seen = settle(&node, &[("a", &a)]).await;
     assert_eq!(seen["table"]["ranges"], json!([[0, 16_383, "a"]]));
@@ -100,7 +101,7 @@ async fn ring_exists_while_it_has_members() {
     let list = node.get("/v1/rings").await.success(200);
     assert_eq!(list["rings"], json!([]));
 
-    // When the ring has members again, its epochs continue.
+    // When the ring has members again, its epoch continues to increase from the previous value.
     let last = seen["table"]["epoch"].as_u64();
     join(&node, "c", 1).await;
     let seen = node.get(RING).await.success(200);
@@ -145,7 +146,7 @@ async fn late_drain_does_not_affect_a_member_that_has_joined_again() {
     let node = Node::alone().await;
     let before = join(&node, "a", 1).await;
     let path = format!("{RING}/members/a/drain");
-    // A member without slots leaves at once.
+    // A member without slots leaves immediately.
     let drained = node.keyed("POST", &path, "once", "").await.success(200);
     let list = node.get("/v1/rings").await.success(200);
     assert_eq!(list["rings"], json!([]));
@@ -237,7 +238,7 @@ async fn client_view_follows_the_ring() {
     assert_eq!(first.locate(b"x").map(MemberName::as_str), Some("a"));
     assert_eq!(first.address("a", "resp"), Some("127.0.0.1:1"));
 
-    // The event of a change contains only the difference. The view applies it to its table.
+    // A change event contains only a delta, which the view applies to its table.
     let b = join(&node, "b", 1).await;
     let settled = settle(&node, &[("a", &a), ("b", &b)]).await;
     let epoch = settled["table"]["epoch"].as_u64().unwrap();
@@ -262,7 +263,8 @@ async fn resumed_watch_receives_the_newest_table() {
     assert_eq!((&*event.event, &event.data), ("table", &seen));
     assert_eq!(event.id, Some(epoch.to_string()));
 
-    // A client that has the newest epoch waits for the next one. The header overrides `after`.
+    // A client that already has the latest epoch waits for the next one. The header overrides
+    // `after`.
     let header = format!("last-event-id: {epoch}\r\n");
     let path = format!("{RING}/watch?after=0");
     let mut stream = Stream::open(node.at, &path, &header).await;

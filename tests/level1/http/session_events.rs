@@ -52,7 +52,7 @@ async fn stream_has_only_the_events_of_its_session() {
         "the stream ends with the session"
     );
 
-    // A client that resumes after an earlier event gets the rest.
+    // A client that resumes after an earlier event receives the remaining events.
     for (nth, sent) in seen.iter().enumerate().take(6) {
         let after = format!("?after={}", sent.id.as_ref().unwrap());
         let mut again = watch(&node, &session, &after).await;
@@ -60,7 +60,7 @@ async fn stream_has_only_the_events_of_its_session() {
         assert_eq!(rest, seen[nth + 1..], "{after}");
         assert_eq!(again.next().await, None);
     }
-    // Without `after`, there is no stream for an ended session.
+    // Without `after`, a stream cannot be opened for a session that has ended.
     let late = node.get(&format!("{path}/events")).await;
     assert_eq!(late.problem(410, "session_gone")["cause"], "closed");
     node.stop().await;
@@ -77,7 +77,7 @@ async fn session_without_renewals_gets_a_warning_and_then_loses_its_leases() {
     let mut stream = watch(&node, &session, "").await;
     let warning = stream.next().await.unwrap();
     assert_eq!((warning.event.as_str(), &warning.id), ("expiring", &None));
-    // The warning comes when a third of the TTL is left.
+    // The warning is sent when a third of the TTL remains.
     let left = warning.data["expires_in_ms"].as_u64().unwrap();
     assert!(left <= 1_000, "{left}");
     let seen = stream.until(|sent| sent.event == "ended").await;
@@ -115,7 +115,8 @@ async fn renewal_delays_the_warning() {
         .await
         .success(200);
     assert_eq!(stream.next().await.unwrap().event, "expiring");
-    // The warning comes 4 s after the renewal. Without the renewal, it would come 500 ms earlier.
+    // The warning is sent 4 s after the renewal. Without the renewal, it would be sent 500 ms
+    // earlier.
     let delay = renewed_at.elapsed();
     assert!(delay > Duration::from_millis(3_750), "{delay:?}");
     node.stop().await;

@@ -1,5 +1,5 @@
-//! Requests that wait for a lock. A wait can be longer than the `poll_window` of the node only if
-//! the client asks for status 202, and then repeats the request.
+//! Requests that wait for a lock. A client can wait for longer than the node's `poll_window` only
+//! with long polling: it asks for status 202, and then retries the request.
 
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use lockring_core::{
 
 const WAIT: &str = r#"{"wait_ms":20000}"#;
 
-/// Headers that do not suffice to ask for status 202.
+/// Combinations of headers that are not sufficient to enable long polling.
 const NOT_POLLING: [&str; 4] = [
     "",
     "idempotency-key: a\r\n",
@@ -36,7 +36,7 @@ async fn begin(node: &Node, path: &str, headers: &str, body: &str) -> TcpStream 
     stream
 }
 
-/// The headers with which a client asks for status 202.
+/// The headers that enable long polling, so that the node may respond with status 202.
 fn polling(key: &str) -> String {
     format!("prefer: respond-async\r\nidempotency-key: {key}\r\n")
 }
@@ -129,8 +129,8 @@ async fn wait_as_long_as_the_window_times_out() {
     let poll_window = Duration::from_millis(200);
     let node = Node::with(Options::default(), poll_window).await;
     node.hold("a").await;
-    // The wait begins when it is committed, so it can end after the `poll_window`. The response
-    // still has status 408, not 202.
+    // The wait time starts when the request is committed, so the request can time out after the
+    // `poll_window` has elapsed. The response must still have status 408, not 202.
     for headers in NOT_POLLING {
         let late = send(&node, "/v1/locks/a/acquire", headers, r#"{"wait_ms":200}"#).await;
         late.problem(408, "wait_timeout");
@@ -147,8 +147,8 @@ async fn short_call_does_not_end_a_longer_wait_of_its_session() {
     let opened = node.post("/v1/sessions", ttl).await.success(201);
     let session = opened["session"].as_str().unwrap();
     let body = |wait_ms: u64| format!(r#"{{"session":"{session}","wait_ms":{wait_ms}}}"#);
-    // A call ends at the latest 5 s after its own `wait_ms`, unless another call of the session
-    // makes the wait longer. So the `wait_ms` of the second call is more than 5 s longer.
+    // A call times out at most 5 s after its own `wait_ms`, unless another call of the same session
+    // extends the wait. The second call's `wait_ms` is therefore more than 5 s longer.
     let mut first = begin(&node, path, "", &body(3000)).await;
     node.lock_until("j", |lock| queued(lock) == 1).await;
     let long_since = Instant::now();
@@ -156,7 +156,7 @@ async fn short_call_does_not_end_a_longer_wait_of_its_session() {
     let is_longer = |lock: &serde_json::Value| lock["queue"][0]["ends_in_ms"].as_u64() > Some(3000);
     node.lock_until("j", is_longer).await;
     let mut last = begin(&node, path, "", &body(1)).await;
-    // All calls share the wait, and last as long as the longest one.
+    // All calls share one queue entry, and last as long as the longest call.
     for call in [&mut first, &mut long, &mut last] {
         read(call).await.problem(408, "wait_timeout");
     }
@@ -191,7 +191,8 @@ async fn wait_ends_although_the_majority_is_lost() {
     let (keyed, bare, in_session) = ended.expect("they wait for 3 s, and 5 s for a leader");
     read(&mut polled).await.success(202);
     keyed.problem(504, "indeterminate");
-    // The waits without a key should end, but the node cannot commit that without a majority.
+    // The requests without an idempotency key should be removed from the queue, but the node cannot
+    // commit their removal without a majority.
     bare.problem(504, "indeterminate");
     in_session.problem(504, "indeterminate");
     leader.stop().await;
@@ -221,7 +222,7 @@ async fn repeated_wait_keeps_its_position() {
     node.stop().await;
 }
 
-/// Regression test: it got status 202, which `curl -f` takes for success.
+/// Regression test: such a request received status 202, which `curl -f` treats as success.
 #[tokio::test]
 async fn wait_beyond_the_window_is_invalid_even_if_the_lock_is_free() {
     let node = Node::alone().await;
@@ -260,7 +261,7 @@ fn new_session() -> Acquirer {
     })
 }
 
-/// An acquire whose client disconnects while the command is being committed.
+/// Simulates an acquire whose client disconnects while the command is being committed.
 async fn acquire_and_disconnect(node: &Node, by: Acquirer, lock: &str, wait_ms: u64) {
     let acquire = Acquire {
         by,
@@ -344,8 +345,8 @@ async fn old_connection_does_not_cancel_a_repeated_wait() {
     node.get(&format!("/v1/locks/back?min_revision={}", before + 1))
         .await;
     drop(old);
-    // The next command is the cancellation by the old connection. It must have no effect, because
-    // the new connection continues the wait.
+    // The next command is the old connection's cancellation. It must have no effect, because the
+    // new connection has taken over the queued request.
     let path = format!("/v1/locks/back?min_revision={}", before + 2);
     let after = node.get(&path).await.success(200);
     assert_eq!(after["queue"][0]["ticket"], seen["queue"][0]["ticket"]);
@@ -402,7 +403,7 @@ async fn waiter_with_a_key_keeps_its_position_if_the_node_stops() {
     read(&mut polled).await.success(202);
     read(&mut keyed).await.problem(504, "indeterminate");
     read(&mut bare).await.problem(503, "unready");
-    // The request without a key had no effect: its queue entry is gone.
+    // The request without an idempotency key had no effect: its queue entry was removed.
     let lock = node.get("/v1/locks/stop").await.success(200);
     assert_eq!(queued(&lock), 2);
     node.stop().await;

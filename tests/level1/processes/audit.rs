@@ -1,4 +1,4 @@
-//! The audit log, and tokens in files.
+//! The audit log, and access tokens that are read from files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +14,7 @@ use crate::support::{cluster_options, lockring_command, metrics, snippets};
 
 const SECURITY: &str = include_str!("../../../docs/security/audit-log.md");
 
-/// An operator's token. Its hash is that of the text `secret`.
+/// An operator's access token. `sha256` is the hash of the string `secret`.
 const TOKENS: &str = r#"
 [[tokens]]
 name = "ops"
@@ -202,7 +202,7 @@ async fn node_serves_and_stops_although_nobody_reads_its_log() {
             .contains("lockring_log_dropped_lines_total")
     );
 
-    // This closes its standard input.
+    // `wait` closes the node's standard input, which makes the node exit.
     let ended = tokio::time::timeout(TIMEOUT, node.wait()).await;
     assert!(ended.unwrap().unwrap().success());
 }

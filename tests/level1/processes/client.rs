@@ -1,4 +1,4 @@
-//! The client crate with a real cluster.
+//! Tests of the client crate against a real cluster.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ async fn dropped_acquire_leaves_no_waiter_and_no_lease() {
         guard.release().await.unwrap();
         wait_settled(&client, "db", 0).await;
     }
-    // Whether the grant or the drop comes first, no lease and no waiter is left.
+    // Regardless of whether the grant or the drop happens first, no lease and no waiter remains.
     for round in 0..12 {
         let guard = lock(&client, "db").await.unwrap();
         let delay = Duration::from_millis(round);
@@ -113,7 +113,7 @@ async fn holder_detects_the_end_of_its_maximum_hold_time() {
     let mut hold = Duration::from_millis(400);
     let guard = loop {
         match lock(&client, "db").max_hold(hold).await {
-            // On a busy machine, the time can be over before the grant arrives.
+            // On a loaded host, the hold time can expire before the grant arrives.
             Err(_) if hold < TIMEOUT / 4 => hold *= 2,
             granted => break granted.unwrap(),
         }
@@ -131,7 +131,7 @@ async fn event_stream_continues_after_its_node_was_killed() {
     let mut fences = Vec::new();
     for round in 0..6 {
         if round == 3 {
-            // This node sends the stream, because the client prefers the leader.
+            // The leader serves the stream, because the client prefers the leader.
             let leader = client.admin().cluster().await.unwrap().leader.unwrap();
             cluster.kill(leader).unwrap();
         }
@@ -157,7 +157,8 @@ async fn event_stream_continues_after_its_node_was_killed() {
 async fn blocking_calls_work_in_a_runtime_and_a_dropped_client_leaves_nothing() {
     let cluster = one_node().await;
     let client = client(&cluster);
-    // Deliberately not in `spawn_blocking`, and more often than a task can wait without yielding.
+    // These calls are deliberately not in `spawn_blocking`, and there are enough of them to exhaust
+    // the task's cooperative scheduling budget.
     for _ in 0..100 {
         let guard = lock(&client, "db").blocking_acquire().unwrap();
         assert!(
@@ -177,7 +178,8 @@ async fn blocking_calls_work_in_a_runtime_and_a_dropped_client_leaves_nothing() 
     wait_settled(&self::client(&cluster), "db", 0).await;
 }
 
-/// Regression test: the runtime of the program renewed its locks.
+/// Regression test: locks were renewed on the application's runtime, so they expired if that
+/// runtime was blocked.
 #[tokio::test]
 async fn blocked_runtime_keeps_its_locks_and_loses_its_slots() {
     let cluster = one_node().await;
@@ -205,7 +207,7 @@ async fn blocked_runtime_keeps_its_locks_and_loses_its_slots() {
     guard.release().await.unwrap();
 }
 
-/// Regression test: `close` waited for the sessions that were opened meanwhile.
+/// Regression test: `close` also waited for sessions that were opened after it was called.
 #[tokio::test(flavor = "multi_thread")]
 async fn closing_is_final_while_workers_acquire_again() {
     let cluster = one_node().await;
@@ -236,7 +238,7 @@ async fn closing_is_final_while_workers_acquire_again() {
     ));
 }
 
-/// Regression test: each session took a connection, and so did each call that might wait.
+/// Regression test: each session used a dedicated connection, and so did each call that might wait.
 #[tokio::test]
 async fn many_locks_take_few_connections() {
     let locks = jepsen_lite::short_or_thorough(1_000, 10_000);
@@ -250,7 +252,7 @@ async fn many_locks_take_few_connections() {
         .unwrap()
         .port();
     let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    // The remote port, and the state "established".
+    // Match the remote port, followed by the state `01` (established).
     let connections = sockets.matches(&format!(":{port:04X} 01 ")).count();
     assert!((1..=20).contains(&connections), "{connections}");
     assert!(guards.iter().all(lockring_client::LockGuard::is_valid));

@@ -1,7 +1,7 @@
 //! Subcommands that send requests, as operators and scripts use them.
 //!
-//! Exit codes: 2 means invalid arguments, 3 that the lock was held, and 4 that the request was
-//! rejected or the leadership lost. `exec` returns 123 if the lock was revoked.
+//! Exit code 2 means that the arguments are invalid, 3 that the lock was held, and 4 that the
+//! request was rejected or the leadership was lost. `exec` exits with 123 if the lock was revoked.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -73,8 +73,8 @@ impl Running {
         Self { process, lines }
     }
 
-    /// Waits for the next line. This has no timeout: if no line arrives, the test runner ends the
-    /// test at its time limit.
+    /// Waits for the next line. There is no timeout: if no line arrives, the test hangs until the
+    /// timeout in `tests/run` kills the test binary.
     fn line(&mut self) -> Value {
         let mut line = String::new();
         self.lines.read_line(&mut line).unwrap();
@@ -120,7 +120,7 @@ async fn acquire_supports_all_modes_and_several_locks() {
     let (_, code) = run(&cluster, "acquire cat").await;
     assert_eq!(code, 3, "it is held shared");
 
-    // The value starts with a control sequence, which clears a terminal.
+    // The value starts with an escape sequence that clears the terminal.
     let value = "\u{1b}[2J{x}";
     let permits = format!("acquire seats --session {one} --permits 2/3 --value {value}");
     let granted = json_of(&cluster, &permits).await;
@@ -264,7 +264,7 @@ async fn command_is_stopped_when_its_lock_is_revoked() {
         command.arg(script).arg(files.path().join(file));
         Running::of(command)
     };
-    // Waits until the script has written its process id.
+    // Waits until the script has written its process ID.
     let pid = async |file: &str| {
         let file = files.path().join(file);
         let read =
@@ -286,7 +286,7 @@ async fn command_is_stopped_when_its_lock_is_revoked() {
     let mut process = exec("stubborn", stubborn);
     let command = pid("stubborn").await;
     json_of(&cluster, "revoke job --reason drain --within 60s").await;
-    // The operator does not wait that long. This makes the deadline earlier.
+    // The operator does not want to wait that long, so a second revocation shortens the deadline.
     json_of(&cluster, "revoke job --reason now --within 8s").await;
     caller.acquire(&next, "job", 50_000).await;
     let is_dead = !std::path::Path::new(&format!("/proc/{command}")).exists();
@@ -366,8 +366,8 @@ async fn empty_variables_count_as_unset() {
     assert!(ran.status.success(), "{ran:?}");
 }
 
-/// Starts a server that answers each request with this body. Returns its URL and the heads of the
-/// requests.
+/// Starts a server that responds to each request with `body`. Returns the server's URL, and a
+/// channel that receives the head of each request.
 fn fake_node(body: &Value) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -385,7 +385,8 @@ fn fake_node(body: &Value) -> (String, mpsc::Receiver<String>) {
     (url, received)
 }
 
-/// Regression test: without a leader, `status` sent the token to the address of each member.
+/// Regression test: if there was no leader, `status` sent the access token to every member's
+/// address.
 #[test]
 fn status_sends_the_token_only_to_configured_endpoints() {
     let report = |nodes| json!({"cluster": "c", "leader": null, "term": 1, "nodes": nodes});

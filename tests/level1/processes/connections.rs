@@ -1,4 +1,4 @@
-//! Thousands of connections, incomplete requests, and connections above the limits.
+//! Thousands of connections, incomplete requests, and connections that exceed the limits.
 
 use std::time::Duration;
 

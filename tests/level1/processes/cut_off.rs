@@ -1,5 +1,5 @@
-//! A node is cut off from the other nodes, or paused, while clients wait there: they learn soon
-//! what the cluster decides, and not only when the fault is over.
+//! A node is partitioned from the other nodes, or paused, while clients are waiting on it. The
+//! clients must learn of the cluster's decisions promptly, without waiting for the fault to end.
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,8 @@ use tokio::time::timeout;
 use crate::support::calls::{Caller, LONG};
 use crate::support::{cluster_options, lockring_command, three_nodes_with_fast_elections};
 
-/// A client that does not notice the fault waits for at least the 25 s after which a node answers a
-/// waiting request. The simulation checks that clients learn of a change in 5 s.
+/// A client that does not detect the fault waits for at least 25 s, the time after which a node
+/// responds to a waiting request. The simulation checks the tighter limit of 5 s.
 const TOLD_WITHIN: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LOCKS: [&str; 4] = ["acquired", "executed", "elected", "called"];
@@ -42,7 +42,7 @@ fn urls(cluster: &Cluster, ids: &[u64]) -> Vec<String> {
     ids.iter().map(|id| cluster.url_for(0, *id)).collect()
 }
 
-/// Starts a subcommand that writes to `file` when it has the lock.
+/// Starts a subcommand that writes to `file` when it has acquired the lock.
 fn start(arguments: &[&str], urls: &[String], file: &Path) -> Child {
     let mut command = lockring_command();
     command.args(arguments).stdin(Stdio::null());
@@ -61,7 +61,8 @@ async fn written(file: PathBuf) {
     timeout(TIMEOUT, read).await.unwrap();
 }
 
-/// Waits for locks in several ways, at the first of these nodes.
+/// Clients that wait for locks in different ways. They initially use the first node in their list
+/// of URLs.
 struct Waiters {
     waiting: JoinSet<&'static str>,
     processes: Vec<Child>,
@@ -69,7 +70,7 @@ struct Waiters {
 }
 
 impl Waiters {
-    /// Starts to wait for locks that other clients hold.
+    /// Starts waiting for locks that other clients hold.
     async fn start(urls: &[String], holders: &Caller) -> Self {
         let files = tempfile::tempdir().unwrap();
         let client = Client::new(urls).unwrap();
@@ -154,7 +155,7 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
     let here = urls(&cluster, &all);
     let waiters = Waiters::start(&here, &Caller::of_nodes(&cluster, others.clone())).await;
 
-    // A holder, and followers of a ring and of all events.
+    // A lock holder, a ring watcher and an event subscriber.
     let client = Client::new(&here).unwrap();
     let revoked = client
         .lock("revoked")
@@ -195,7 +196,7 @@ async fn clients_of_a_leader_without_a_majority_continue_elsewhere() {
     let status = cluster.api(leader).get("/v1/cluster").await.unwrap();
     assert!(status.body["leader"].is_null(), "{}", status.body);
 
-    // Even a response with status 200 ends its connection.
+    // The partitioned node closes the connection even after a response with status 200.
     let mut stream = TcpStream::connect(cluster.api(leader).address())
         .await
         .unwrap();
@@ -226,7 +227,7 @@ async fn clients_of_a_paused_node_continue_elsewhere() {
     cluster.resume(leader).unwrap();
 }
 
-/// Regression test: after an outage that was longer than the TTL, every `exec --wait` had given up.
+/// Regression test: every `exec --wait` failed during an outage that was longer than the TTL.
 #[tokio::test]
 async fn exec_still_waits_after_a_long_outage() {
     let mut cluster = three_nodes_with_fast_elections().await;

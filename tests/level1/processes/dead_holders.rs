@@ -1,4 +1,4 @@
-//! The locks of a dead process are free at once, and not only when their TTL has passed.
+//! The locks of a dead process are released immediately, without waiting for their TTL to expire.
 
 use std::process::Child;
 
@@ -12,10 +12,10 @@ use crate::support::{lockring_command, one_node, three_nodes};
 /// Longer than [`acquire_after_end`] waits for the lock.
 const TTL: &str = "10m";
 
-/// A command that ends with its supervisor, and writes its id to a file.
+/// A command that writes its process ID to a file, and dies together with its supervisor.
 pub(crate) const COMMAND: &str =
     "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 600";
-/// The same, with a child that does not end with it.
+/// Like [`COMMAND`], but with a child process that outlives the command.
 const WITH_CHILD: &str = "cd \"$0\"; setsid sh -c 'echo $$ > far.new; mv far.new far; \
     exec sleep 600' & echo $$ > itself.new; mv itself.new itself; wait";
 
@@ -37,11 +37,12 @@ impl Drop for Reaper {
     }
 }
 
-/// Kills `exec` and its supervisor, as the end of a container does. Returns the command's process.
+/// Kills `exec` and its supervisor, as happens when a container is stopped. Returns the command's
+/// process ID.
 pub(crate) async fn kill_both(exec: &mut Exec) -> Pid {
     let command = pid_in(&exec.file("itself")).await;
     let supervisor = exec.supervisor().await;
-    // Otherwise, `exec` would notice the death of its supervisor.
+    // Pause `exec` first, so that it cannot react to the death of its supervisor.
     kill_process(exec.pid(), Signal::STOP).unwrap();
     kill_process(supervisor, Signal::KILL).unwrap();
     exec.process.kill().unwrap();
@@ -72,7 +73,7 @@ async fn reaper_frees_the_lock_when_all_processes_are_dead() {
     let command = kill_both(&mut exec).await;
     let waiter = async { acquire_after_end(&caller, &[command, child]).await };
     let kill_child = async {
-        // The child still works, so the lock must stay held.
+        // The child is still running, so the lock must remain held.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         kill_process(child, Signal::KILL).unwrap();
     };

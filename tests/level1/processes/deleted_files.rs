@@ -59,7 +59,7 @@ impl StoppedNode {
             }
         }
 
-        // Copying the 128 MB of the reserve for each case would be slow.
+        // Copying the 128 MiB reserve file for each case would be slow.
         fs::write(data.join("reserve"), "").unwrap();
         let intact = cluster.dir().join("intact");
         fs::rename(&data, &intact).unwrap();
@@ -84,7 +84,7 @@ impl StoppedNode {
             if deleted.contains(&file) {
                 continue;
             }
-            // The node would refuse a copy of its identity or of a segment.
+            // The node would reject a copy of its identity file or of a log segment.
             if file == Path::new("identity") || file.starts_with("wal") {
                 fs::hard_link(from, to).unwrap();
             } else {
@@ -127,7 +127,7 @@ impl StoppedNode {
         start
     }
 
-    /// The leases that the running node still knows.
+    /// Returns the leases that are still held according to the running node.
     async fn held_leases(&self) -> Vec<Granted> {
         let caller = Caller::of(&self.cluster);
         let mut held = Vec::new();

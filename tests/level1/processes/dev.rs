@@ -123,7 +123,8 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
     assert_eq!(dev.end(Signal::INT).await, Some(0));
 }
 
-/// `dev` has the default `election_ms`, so an election could fail the request in a larger cluster.
+/// `dev` uses the default `election_ms`, so in a larger cluster, an election could make the request
+/// fail.
 #[tokio::test]
 async fn first_request_after_the_ready_line_succeeds() {
     let dev = Dev::start(base_port(), &["--ephemeral", "--nodes", "1"]);
@@ -145,7 +146,8 @@ async fn nodes_stop_without_a_leadership_transfer_and_keep_their_locks() {
         let log = directory.path().join(format!("node-{id}.log"));
         let log = std::fs::read_to_string(log).unwrap();
         assert!(log.contains("lockring::server: stopped"), "{log}");
-        // The other nodes stop, too. So a transfer would only delay the end.
+        // The other nodes are also stopping, so a leadership transfer would only delay the
+        // shutdown.
         assert!(!log.contains("leadership"), "{log}");
     }
     let dev = Dev::start(base, &arguments);
@@ -190,10 +192,11 @@ async fn killed_node_is_restarted_only_with_the_restart_option() {
     dev.end(Signal::INT).await;
 }
 
-/// Regression test: `dev` failed if a port was taken after it had found it free.
+/// Regression test: `dev` failed if another process bound a port after `dev` had found that port to
+/// be free.
 #[tokio::test]
 async fn other_ports_are_chosen_if_one_is_taken_during_the_start() {
-    // If the node gets its port before this test, the test begins again.
+    // Start over if the node binds its port before this test does.
     loop {
         let temporary = tempfile::tempdir().unwrap();
         let mut dev = command(0, &["--ephemeral"]);

@@ -1,4 +1,4 @@
-//! Most of a cluster is lost: a remaining node continues, or a backup is restored.
+//! Disaster recovery after most of a cluster is lost: from a surviving node, or from a backup.
 
 use std::fs;
 use std::net::TcpListener;
@@ -21,7 +21,8 @@ fn succeeds(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Restarts the only remaining node of a cluster, and adds the others again without their old data.
+/// Restarts the only surviving node of a cluster, and re-adds the other nodes without their old
+/// data.
 async fn add_other_nodes(cluster: &mut Cluster, survivor: u64) {
     cluster.restart(survivor).unwrap();
     cluster.wait_ready(survivor).await.unwrap();
@@ -36,7 +37,7 @@ async fn add_other_nodes(cluster: &mut Cluster, survivor: u64) {
             let id = id.to_string();
             let add = ["cluster", "add", &id, added.url(), &peer];
             let output = lockring(&[&add[..], &endpoint].concat());
-            // The new node may not listen yet.
+            // The new node may not be listening yet.
             output.status.success().then_some(())
         };
         let within = Duration::from_secs(60);
@@ -54,7 +55,7 @@ async fn remaining_node_continues_after_recover() {
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
 
-    // The status names the problem, and a change fails at once instead of waiting.
+    // The status reports the problem, and a membership change fails immediately instead of waiting.
     let url = cluster.api(1).url().to_owned();
     let status = async || {
         let status = lockring(&["cluster", "status", "--endpoints", &url]);
@@ -78,12 +79,12 @@ async fn remaining_node_continues_after_recover() {
     cluster.kill(1).unwrap();
     let unconfirmed = lockring(&["recover", "--data-dir", &data]);
     assert_eq!(unconfirmed.status.code(), Some(2), "{unconfirmed:?}");
-    // Like a proxy in front of a lost node, this accepts connections, but does not answer.
+    // Like a proxy in front of a lost node, this listener accepts connections but never responds.
     let proxy = TcpListener::bind(cluster.peer(2)).unwrap();
     let recovered = succeeds(&["recover", "--data-dir", &data, "--yes"]);
     drop(proxy);
     assert!(recovered.contains("1 locks, 1 sessions"), "{recovered}");
-    // The recovery has emptied the log of node 1, so the time of its newest entry is unknown.
+    // The recovery has emptied node 1's log, so the time of its last entry is unknown.
     let again = lockring(&["recover", "--data-dir", &data]);
     let again = String::from_utf8(again.stdout).unwrap();
     assert!(again.contains("newest entry: time unknown"), "{again}");
@@ -103,13 +104,13 @@ async fn remaining_node_continues_after_recover() {
     cluster.kill(1).unwrap();
 
     add_other_nodes(&mut cluster, 1).await;
-    // The lock is still held. Many fences are skipped, because the lost nodes may have granted some
-    // that node 1 did not store.
+    // The lock is still held. Many fencing tokens are skipped, because the lost nodes may have
+    // issued tokens that node 1 did not store.
     assert_eq!(caller.held_fence("held").await, Some(held.fence));
     caller.release(&held).await;
     let next = caller.acquire(&session, "held", 0).await;
     assert!(next.fence > held.fence + 100_000, "{next:?}");
-    // The added nodes have the data, too.
+    // The added nodes have replicated the data.
     cluster.kill(1).unwrap();
     assert_eq!(caller.held_fence("held").await, Some(next.fence));
 }
@@ -150,7 +151,7 @@ async fn cluster_is_restored_from_a_backup() {
             cluster.kill(id).unwrap();
         }
         let config = cluster.config_path(1).display().to_string();
-        // The same address with another name, to test `--peer`.
+        // The same address under a different host name, to test `--peer`.
         let peer = cluster.peer(1).replace("127.0.0.1", "localhost");
         let mut restore = vec!["restore", &backup, "--config", &config, "--peer", &peer];
         restore.extend(keep_sessions.then_some("--keep-sessions"));
@@ -168,7 +169,7 @@ async fn cluster_is_restored_from_a_backup() {
         assert_eq!(caller.held_fence("held").await, fence);
         assert_eq!(caller.held_fence("later").await, None);
         if !keep_sessions {
-            // Only the restored node has this event.
+            // Only the restored node's history contains this event.
             let restored = Caller::of_nodes(&cluster, [1]);
             let events = restored.get("/v1/locks/held/history").await["events"].to_string();
             assert!(events.contains("restored from the backup"), "{events}");

@@ -1,4 +1,4 @@
-//! A thousand open event streams get their events, while other clients take locks.
+//! A thousand open event streams receive their events while other clients acquire locks.
 
 use crate::support::calls::Caller;
 use crate::support::event_streams::{STREAMS, Streams};

@@ -161,7 +161,7 @@ async fn batch_jobs_in_opposite_orders_lose_no_updates() {
     let job = |owner: &'static str, steps: Vec<batch_job::Transfer>| {
         let accounts = accounts.clone();
         let apply = async move |guards: &MultiGuard, (from, to, amount): batch_job::Transfer| {
-            // The locks of both accounts, and the shared lock of the books.
+            // The locks of both accounts, and the shared lock on the books.
             assert_eq!(guards.leases().len(), 3);
             // Read, wait and write without synchronization: only the locks prevent lost updates.
             let from = &accounts[from];
@@ -185,7 +185,8 @@ async fn batch_jobs_in_opposite_orders_lose_no_updates() {
     assert_eq!(left.collect::<Vec<_>>(), [1_000; 3]);
 }
 
-/// `TestCluster` passes all variables on to its program, so a script removes them.
+/// `TestCluster` passes all environment variables on to the binary that it starts, so use a wrapper
+/// script that removes them.
 fn isolated_test_cluster() -> TestCluster {
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -229,7 +230,7 @@ async fn throw_away_cluster_serves_and_ends() {
     assert!(TcpStream::connect(address).await.is_err());
 }
 
-/// Regression test: handlers that shared a session shared its lease, and its fence.
+/// Regression test: handlers that shared a session also shared its lease and its fencing token.
 #[tokio::test]
 async fn handlers_that_share_a_client_lose_no_update_when_the_leader_is_killed() {
     let mut cluster = three_nodes().await;

@@ -16,11 +16,10 @@ use crate::support::{
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `lockring exec job ARGUMENTS -- sh -c SCRIPT FILE`
+/// Returns the command `lockring exec job ARGUMENTS -- sh -c SCRIPT FILE`.
 ///
-/// Without `--ttl` in the arguments, the lease does not expire during the test.
-/// In the script, `$0` is the file. The exit codes from 120 to 127 are listed in
-/// `lockring exec --help`.
+/// Unless the arguments contain `--ttl`, the lease does not expire during the test. In the script,
+/// `$0` is the file. The exit codes from 120 to 127 are listed in `lockring exec --help`.
 fn exec(cluster: &Cluster, arguments: &[&str], script: &str, file: &Path) -> Command {
     exec_at(&cluster.endpoints().join(","), arguments, script, file)
 }
@@ -113,7 +112,8 @@ async fn nine_commands_share_four_indexes_in_the_order_of_the_queue() {
     let cluster = one_node().await;
     let caller = Caller::of(&cluster);
     let files = tempfile::tempdir().unwrap();
-    // `mkdir` fails if another command has the same index. The command ends when its input closes.
+    // `mkdir` fails if another command has the same index. The command exits when its standard
+    // input is closed.
     let script = r#"item="${0%/*}/item-$LOCKRING_INDEX"
         mkdir "$item" || exit 9
         echo "$LOCKRING_INDEX $LOCKRING_FENCE" > "$0"
@@ -132,7 +132,7 @@ async fn nine_commands_share_four_indexes_in_the_order_of_the_queue() {
         }
     }
 
-    // End the runs out of order. The next waiter must get the index that has become free.
+    // Complete the runs out of order. The next waiter must get the index that has become free.
     for (nth, waiter) in [2, 0, 4, 3, 1, 5, 6, 7, 8].into_iter().zip(4..) {
         let mut run = runs[nth].take().unwrap();
         drop(run.stdin.take());
@@ -221,7 +221,8 @@ async fn commands_that_wait_say_who_holds_the_lock() {
             let messages = std::fs::read_to_string(&file).ok()?;
             messages.contains("job: held by run-17 for ").then_some(())
         };
-        // If a busy node answers too late for the first message, the next one names the holder.
+        // If a slow node responds too late for the first message, the next message reports the
+        // holder.
         let named = wait_for(arguments, 3 * TIMEOUT, has_named_holder).await;
         process.kill().unwrap();
         process.wait().unwrap();
@@ -360,8 +361,8 @@ async fn command_is_killed_before_its_lease_expires_if_all_nodes_are_killed() {
     }
     assert_eq!(ended(process).await.code(), Some(123));
     wait_ended(command).await;
-    // Cluster time has stopped meanwhile, so the lease is still valid, and no other session had the
-    // lock.
+    // Cluster time did not advance during the outage, so the lease is still valid, and no other
+    // session has held the lock.
     for id in cluster.ids() {
         cluster.restart(id).unwrap();
     }

@@ -1,10 +1,10 @@
-//! The guard of a lock is no longer valid when the next holder gets the lock, even if the process
-//! of the old holder is paused or the cluster is killed.
+//! A lock's guard is no longer valid by the time the next holder acquires the lock, even if the
+//! previous holder's process is paused or the cluster is killed.
 //!
-//! Each holder is a process, so that it can be paused. It checks its guard every two milliseconds,
-//! and records when the guard was valid last. All times are those of the machine's boot-time clock.
-//! `client/src/tests/` has simulations of the same rule, which are faster and cover more orders of
-//! events.
+//! Each holder is a separate process, so that it can be paused. The holder checks its guard every
+//! two milliseconds, and records when the guard was last valid. All times are read from the host's
+//! boot-time clock. `client/src/tests/` contains simulations of the same rule, which are faster and
+//! cover more interleavings.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -18,10 +18,10 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::support::calls::LONG;
 use crate::support::one_node;
 
-/// A process with this environment variable is a holder. The variable has the endpoints, the lock,
-/// and the file for the report.
+/// If this environment variable is set, the process acts as a holder. The value contains the
+/// endpoints, the lock name, and the path of the report file.
 const HOLDER: &str = "LOCKRING_TEST_HOLDER";
-/// The test that the process of a holder runs.
+/// The test that a holder process runs.
 const TEST: &str = "processes::lease_loss::holder_detects_the_loss_before_the_next_grant";
 const TTL: Duration = Duration::from_millis(1_000);
 const HOLDERS: usize = 6;
@@ -48,7 +48,7 @@ async fn holder_detects_the_loss_before_the_next_grant() {
     }
 }
 
-/// Runs in the process of a holder.
+/// The main function of a holder process.
 async fn hold(arguments: &str) {
     let [endpoints, lock, report]: [&str; 3] =
         arguments.split(' ').collect::<Vec<_>>().try_into().unwrap();
@@ -62,8 +62,8 @@ async fn hold(arguments: &str) {
             biased;
             _ = guard.lost() => break,
             () = tokio::time::sleep(Duration::from_millis(2)) => {
-                // Read the clock before the check. Otherwise, the time would be too late after a
-                // pause between the two.
+                // Read the clock before the check. In the opposite order, a pause between the two
+                // steps would make the recorded time too late.
                 let now = boot_nanos();
                 if guard.is_valid() {
                     last_valid = now;
@@ -76,7 +76,7 @@ async fn hold(arguments: &str) {
     std::fs::rename(new, report).unwrap();
 }
 
-/// The process of a holder.
+/// A holder process.
 struct Holder {
     lock: String,
     process: Child,
@@ -85,7 +85,7 @@ struct Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -126,7 +126,8 @@ impl Holder {
         kill_process(pid, signal).unwrap();
     }
 
-    /// Waits until the guard has reported the loss, and returns when it was valid last.
+    /// Waits until the guard has reported the loss, and returns the time at which the guard was
+    /// last valid.
     async fn last_valid(&self) -> u64 {
         let text = wait_for("a holder's report", TIMEOUT, async || {
             std::fs::read_to_string(&self.report).ok()
@@ -153,12 +154,13 @@ async fn acquire_next(next: &Client, lock: &str) -> u64 {
     granted
 }
 
-/// Pauses each holder until another session gets its lock. The guard must not be valid after that.
+/// Pauses each holder until another session acquires its lock. The holder's guard must not be valid
+/// after that.
 async fn pause_holders(cluster: &Cluster, round: usize) {
     let directory = tempfile::tempdir().unwrap();
     let (holders, next) = begin(cluster, directory.path(), round).await;
     let runs = holders.iter().enumerate().map(async |(at, holder)| {
-        // Pause each holder at another time between two renewals, which are 333 ms apart.
+        // Pause each holder at a different point between two renewals, which are 333 ms apart.
         let after = (round * HOLDERS + at) as u64 * 37 % 333;
         tokio::time::sleep(Duration::from_millis(after)).await;
         holder.signal(Signal::STOP);

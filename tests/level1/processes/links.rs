@@ -1,4 +1,4 @@
-//! Nodes and clients connect through proxies, which interrupt one direction of a connection.
+//! Nodes and clients connect through proxies, which can block one direction of a connection.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ async fn leader_whose_messages_are_lost_is_replaced() {
     let leader = cluster.leader().await.unwrap();
     let others = cluster.others(leader);
 
-    // All messages of the leader are lost, but it still receives those of the others.
+    // All messages from the leader are dropped, but it still receives messages from the other
+    // nodes.
     for other in &others {
         cluster
             .mesh()
@@ -68,7 +69,8 @@ async fn leader_whose_messages_are_lost_is_replaced() {
     .unwrap();
 }
 
-/// Regression test: the followers heard the leader, but could not forward anything to it.
+/// Regression test: the followers still received the leader's messages, so they did not replace it,
+/// although they could not forward any request to it.
 #[tokio::test]
 async fn leader_that_accepts_no_connections_is_replaced() {
     let cluster = Cluster::start(proxied()).await.unwrap();

@@ -1,5 +1,5 @@
-//! `lockring why` distinguishes the causes of a loss, and the commands of the page for whoever
-//! is on call work.
+//! `lockring why` distinguishes the reasons why a lock was lost, and the commands in
+//! `docs/operations/inspecting-locks.md` work.
 
 use std::time::Duration;
 
@@ -18,14 +18,15 @@ use crate::support::{one_node, snippets, three_nodes_with_fast_elections};
 const PAGE: &str = include_str!("../../../docs/operations/inspecting-locks.md");
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs `lockring exec` with the lock `job`. Returns the fence, too.
+/// Starts `lockring exec` with the lock `job`. Returns the process and the lease's fencing token.
 async fn start_job(cluster: &Cluster, ttl: &str) -> (Exec, u64) {
     let exec = Exec::start(cluster, ttl, COMMAND);
     pid_in(&exec.file("itself")).await;
     (exec, Caller::of(cluster).held_fence("job").await.unwrap())
 }
 
-/// Waits until the lease with this fence is explained, and checks a part of the explanation.
+/// Waits until `lockring why` explains the lease with this fencing token, and checks that the
+/// explanation contains `cause`.
 async fn explained(cluster: &Cluster, fence: u64, cause: &str) -> String {
     let ended = async || {
         let (why, _) = run(cluster, "why job").await;
@@ -64,7 +65,7 @@ async fn why_tells_the_causes_of_lost_locks_apart_on_every_node() {
     let (exec, fence) = start_job(&cluster, "6s").await;
     kill_process(exec.pid(), Signal::STOP).unwrap();
     let why = explained(&cluster, fence, "its session expired").await;
-    // A busy machine can cause an outage.
+    // With the fast elections of this cluster, a loaded host can cause an outage.
     assert!(why.contains("stopped renewing") || why.contains("no working leader"));
 
     let (mut exec, fence) = start_job(&cluster, "6s").await;

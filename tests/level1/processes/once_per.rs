@@ -1,4 +1,4 @@
-//! `lockring exec --once-per`: a job that runs once per period, on whichever machine is first.
+//! `lockring exec --once-per`: a job runs once per period, on whichever host starts it first.
 
 use std::fs;
 use std::process::Output;
@@ -30,7 +30,7 @@ async fn job_runs_once_per_period_and_is_repeated_after_a_failure() {
     assert_eq!(exec(&cluster, &period, &script(7)).status.code(), Some(7));
     assert_eq!(exec(&cluster, &period, &script(0)).status.code(), Some(0));
     assert_eq!(count(), 2);
-    // Another machine starts the job later, under a new leader.
+    // Simulate another host that starts the job later, after a leader change.
     cluster.kill(cluster.leader().await.unwrap()).unwrap();
     let late = exec(&cluster, &period, &script(0));
     assert_eq!(late.status.code(), Some(0));
@@ -43,7 +43,7 @@ async fn job_runs_once_per_period_and_is_repeated_after_a_failure() {
     assert!((3_600_000..=7_200_000).contains(&delayed_ms), "{lock}");
 }
 
-/// The part of a period of an hour that has passed, in milliseconds.
+/// Returns how much of a one-hour period has elapsed, in milliseconds.
 async fn passed_ms(cluster: &Cluster) -> u64 {
     let lock = Caller::of(cluster).lock("job").await;
     3_600_000 - lock["delayed_for_ms"].as_u64().unwrap()
@@ -66,8 +66,8 @@ async fn exec_can_wait_for_the_next_period() {
     assert_eq!(exec(&cluster, &period, "exit 7").status.code(), Some(7));
 }
 
-/// Before a fix, the time since the last entry did not count after a change of the leader. So a job
-/// that had to run every minute was skipped after a rolling restart.
+/// Regression test: the time since the last log entry was lost in a leader change, so a job that
+/// had to run every minute was skipped after a rolling restart.
 #[tokio::test]
 async fn job_runs_on_time_if_the_leader_changes_after_a_quiet_time() {
     let cluster = three_nodes().await;
@@ -86,7 +86,7 @@ async fn exec_does_not_wait_for_the_next_period_without_the_wait_option() {
     assert!(exec(&cluster, &period, "true").status.success());
     // The job has run in this period, so `exec` succeeds and does not run the command.
     assert_eq!(exec(&cluster, &period, "exit 7").status.code(), Some(0));
-    // Without `--once-per`, it is an error that the lock is still delayed.
+    // Without `--once-per`, `exec` fails because the lock is still delayed.
     assert_eq!(exec(&cluster, &[], "exit 7").status.code(), Some(121));
 }
 
@@ -118,7 +118,8 @@ async fn lock_of_a_periodic_job_is_free_within_a_minute_after_a_break() {
     assert!(delayed_ms <= 60_000, "{lock}");
 }
 
-/// Regression test: the retry said that it was too early, and exited with 0.
+/// Regression test: the retry reported that it was too early to run the job again, and exited with
+/// code 0.
 #[tokio::test]
 async fn retry_of_a_killed_job_fails_during_the_lock_delay() {
     let cluster = one_node().await;

@@ -17,7 +17,7 @@ fn start(arguments: &str, endpoints: &str) -> Child {
     command.stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// The exit code and the error message.
+/// Waits for a process to exit, and returns its exit code and its error message.
 fn failure(process: Child) -> (Option<i32>, String) {
     let output = process.wait_with_output().unwrap();
     let error = String::from_utf8(output.stderr).unwrap();

@@ -1,6 +1,6 @@
 //! A node that panics while it applies an entry stops, and logs the reason.
 //!
-//! The panic is a planted bug, so this test needs the feature `planted`.
+//! The panic is a planted bug, so this test requires the `planted` feature.
 
 use std::time::Duration;
 

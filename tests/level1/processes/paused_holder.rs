@@ -1,4 +1,4 @@
-//! A holder is paused until its lease has expired, and then continues.
+//! A holder is paused until its lease has expired, and is then resumed.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ async fn paused_holder_is_rejected_after_its_lease_has_expired() {
     let caller = Caller::of(&cluster);
     let files = tempfile::tempdir().unwrap();
     let file = files.path().join("output");
-    // `exec` renews the lease in a process of its own, which can be paused.
+    // `exec` renews the lease in a separate process, which the test can pause.
     let script = "echo \"$LOCKRING_SESSION $LOCKRING_FENCE\" > \"$0.new\" && mv \"$0.new\" \"$0\"; \
                   exec sleep 600";
     let mut holder = lockring_command()
@@ -68,7 +68,7 @@ async fn paused_holder_is_rejected_after_its_lease_has_expired() {
     assert_eq!(renewed.body["cause"], "expired");
     assert_eq!(caller.held_fence("job").await, Some(next.fence));
 
-    // After it continues, `exec` detects the loss and ends its command.
+    // When `exec` is resumed, it detects the loss and terminates its command.
     kill_process(pid, Signal::CONT).unwrap();
     let ended = wait_for("the end of the holder", within, async || {
         holder.try_wait().transpose()
@@ -78,7 +78,8 @@ async fn paused_holder_is_rejected_after_its_lease_has_expired() {
     assert_eq!(ended.code(), Some(lock_lost), "{ended}");
 }
 
-/// Regression test: the node answered as soon as it saw the grant, before it saw the expiry.
+/// Regression test: the resumed node responded as soon as it had applied the grant, before it had
+/// applied the lease's expiry.
 #[tokio::test]
 async fn paused_node_does_not_report_a_lease_that_has_ended() {
     let path = "/v1/locks/late/acquire";
@@ -106,7 +107,8 @@ async fn paused_node_does_not_report_a_lease_that_has_ended() {
     assert!(late.status >= 400, "{}", late.body);
 }
 
-/// Regression test: as above, for a renewal that was committed during the pause.
+/// Regression test: the same bug as in the previous test, but for a renewal that was committed
+/// during the pause.
 #[tokio::test]
 async fn paused_node_does_not_report_the_renewal_of_a_session_that_has_ended() {
     let path = "/v1/locks/late/acquire";
@@ -122,7 +124,7 @@ async fn paused_node_does_not_report_the_renewal_of_a_session_that_has_ended() {
     let renew = format!("/v1/sessions/{}/renew", held["session"].as_str().unwrap());
     api.post(&renew, json!({})).await.unwrap();
 
-    // It forwards the second one, and is paused before the leader answers.
+    // The follower forwards the second renewal, and is paused before the leader replies.
     cluster.pause(leader).unwrap();
     let renewal = tokio::spawn(async move { api.post(&renew, json!({})).await });
     sleep(Duration::from_millis(100)).await;
@@ -131,7 +133,8 @@ async fn paused_node_does_not_report_the_renewal_of_a_session_that_has_ended() {
 
     sleep(Duration::from_secs(1)).await;
     if renewal.is_finished() {
-        // On a busy machine, the others can elect a leader and renew before the pause.
+        // If a loaded host delays this test for longer than the election timeout, the other nodes
+        // can elect a leader and complete the renewal before the follower is paused.
         return;
     }
     let lease = json!({"session": held["session"], "fence": held["fence"]});

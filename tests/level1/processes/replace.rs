@@ -1,7 +1,8 @@
 //! A node loses its data directory, and nodes join and leave.
 //!
-//! With its old identity, a node without its data would be a voter that has lost its vote and its
-//! log, and two leaders could be elected. So it is rejected, and must join again as a new node.
+//! If a node kept its identity after losing its data, it would be a voter that has lost its vote
+//! and its log, and two leaders could be elected. Such a node is therefore rejected, and must
+//! rejoin as a new node.
 
 use std::time::Duration;
 
@@ -27,11 +28,11 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
     let refusal = first_response(&api).await;
     assert_eq!(refusal.status, 503, "{}", refusal.body);
     wait_detail(&api, &format!("lockring cluster replace {lost}")).await;
-    // It must not answer requests about locks either.
+    // The node must not serve requests for locks either.
     let response = api.get("/v1/locks/held").await.unwrap();
     assert_eq!(response.status, 503, "{}", response.body);
 
-    // An operator may use the endpoint of this node, too.
+    // An operator's list of endpoints may include the rejected node.
     let endpoints = [api.url(), cluster.api(leader).url()].join(",");
     let replace = lockring_command()
         .args(["cluster", "replace", &lost.to_string(), "--endpoints"])
@@ -44,7 +45,7 @@ async fn node_without_its_directory_is_rejected_until_it_is_replaced() {
     let seen = seen.expect(200).unwrap();
     assert_eq!(seen["holders"][0]["fence"].as_u64(), Some(held.fence));
 
-    // The node is a voter again: the cluster continues with it and without the leader.
+    // The node is a voter again: it is needed for a majority once the leader has been killed.
     cluster.kill(leader).unwrap();
     let survivors = Caller::of_nodes(&cluster, cluster.others(leader));
     survivors.release(&held).await;
@@ -65,8 +66,8 @@ async fn cluster_that_began_with_one_node_is_not_created_again() {
     let session = others.open("holder").await;
     let held = others.acquire(&session, "held", 0).await;
 
-    // `members` in the configuration of node 1 has only node 1. So nothing there shows that the
-    // cluster has others.
+    // `members` in node 1's configuration lists only node 1, so the configuration does not show
+    // that the cluster has other nodes.
     cluster.kill(1).unwrap();
     cluster.wipe(1).unwrap();
     cluster.restart(1).unwrap();
@@ -128,8 +129,8 @@ async fn join(at: &Api, node: Value) {
     despite_elections(request).await.expect(200).unwrap();
 }
 
-/// Waits until the response of `/readyz` contains a text. That can take a moment, because the node
-/// first has to ask the others.
+/// Waits until the `/readyz` response contains `words`. This can take a moment, because the node
+/// first has to query the other nodes.
 async fn wait_detail(api: &Api, words: &str) {
     let contains = async || {
         let answer = api.get("/readyz").await.ok()?;
@@ -141,7 +142,7 @@ async fn wait_detail(api: &Api, words: &str) {
         .unwrap();
 }
 
-/// The first response of a node to the readiness check.
+/// Returns a node's first response to the readiness check.
 async fn first_response(api: &Api) -> ApiResponse {
     let response = async || api.get("/readyz").await.ok();
     let within = Duration::from_secs(30);
@@ -203,7 +204,7 @@ async fn add_waits_for_a_member_instead_of_believing_an_empty_node() {
         .env("LOCKRING_ENDPOINTS", [new.url(), member.url()].join(","))
         .spawn()
         .unwrap();
-    // Longer than the timeout of a call.
+    // This is longer than the CLI's call timeout of 10 s.
     tokio::time::sleep(Duration::from_secs(12)).await;
     cluster.restart(1).unwrap();
     assert!(add.wait().unwrap().success());

@@ -1,4 +1,4 @@
-//! All nodes are killed at once, or restarted one after the other.
+//! All nodes are killed together, or restarted one at a time.
 
 use serde_json::Value;
 

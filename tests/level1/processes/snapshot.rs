@@ -22,7 +22,7 @@ async fn node_that_needs_deleted_entries_catches_up_by_snapshot() {
     cluster.restart(stopped).unwrap();
     cluster.wait_ready(stopped).await.unwrap();
 
-    // There may be another leader than before.
+    // Check the logs of both other nodes, in case the leader has changed.
     let mut others = cluster.others(stopped).into_iter();
     let sent = others.any(|node| cluster.log_tail(node).contains("sending snapshot"));
     assert!(sent, "the node did not need a snapshot");
@@ -33,7 +33,7 @@ async fn node_that_needs_deleted_entries_catches_up_by_snapshot() {
         let seen = seen.expect(200).unwrap();
         assert_eq!(seen["holders"][0]["fence"].as_u64(), Some(lease.fence));
     }
-    // The node also votes: after the leader was killed, the majority needs it.
+    // The node also votes: it is needed for a majority once the leader has been killed.
     cluster.kill(leader).unwrap();
     let survivors = Caller::of_nodes(&cluster, cluster.others(leader));
     survivors.release(&new).await;

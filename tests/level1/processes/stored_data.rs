@@ -1,7 +1,7 @@
-//! Every version opens the data and the backups of earlier versions.
+//! Every version can open the data and the backups of earlier versions.
 //!
-//! The folder of each version in `tests/formats/` has a data directory and a backup. `UPDATE=1`
-//! writes those of this version.
+//! `tests/formats/` contains a directory for each version, with an archived data directory and a
+//! backup. `UPDATE=1` writes these files for the current version.
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +19,7 @@ async fn start_node() -> Cluster {
     one_node_with("[snapshots]\nevery_entries = 10\n").await
 }
 
-/// Runs a command in the folder of a version. `$data` is the data directory of the node.
+/// Runs a shell command in a version's directory. `$data` is the node's data directory.
 fn run(cluster: &Cluster, folder: &Path, command: &str) {
     let ran = snippets::command(&cluster.endpoints())
         .args(["-euc", command])
@@ -31,7 +31,8 @@ fn run(cluster: &Cluster, folder: &Path, command: &str) {
     assert!(ran.status.success(), "{command}: {ran:?}");
 }
 
-/// Writes the data and a backup of a node that has a held lock, a ring and some history.
+/// Writes the data directory and a backup of a node whose state includes a held lock, a ring and
+/// some history.
 async fn write(folder: &Path) {
     let mut cluster = start_node().await;
     let caller = Caller::of(&cluster);
@@ -39,7 +40,7 @@ async fn write(folder: &Path) {
     let first = caller.acquire(&session, "held", 0).await;
     caller.release(&first).await;
     caller.acquire(&session, "held", 0).await;
-    // The lock gets into a snapshot, and the ring into the log after it.
+    // Make sure that the lock is stored in a snapshot, and the ring in the log after that snapshot.
     let snapshots = cluster.data_dir(1).join("snapshots");
     let snapshot = async || {
         let lease = caller.acquire(&session, "busy", 0).await;
@@ -57,12 +58,12 @@ async fn write(folder: &Path) {
     let backup = "rm -f backup; lockring backup --output backup";
     run(&cluster, folder, backup);
     cluster.terminate(1).await.unwrap();
-    // `reserve` only occupies disk space. The node creates it again.
+    // `reserve` only occupies disk space, and the node recreates it.
     let archive = "tar --exclude=./reserve -cJf data.tar.xz -C $data .";
     run(&cluster, folder, archive);
 }
 
-/// Checks that a node has the lock and the ring of [`write`].
+/// Checks that the node's state includes the lock and the ring that [`write()`] created.
 async fn check(cluster: &Cluster) {
     let caller = Caller::of(cluster);
     let held = async || caller.held_fence("held").await;

@@ -10,7 +10,7 @@ use crate::support::calls::Caller;
 use crate::support::one_node;
 use crate::support::storm::hold_all;
 
-/// The test fails if no lease has ended for this long.
+/// The test fails if no lease expires for this long.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 
 #[tokio::test]

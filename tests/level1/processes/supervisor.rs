@@ -1,8 +1,8 @@
-//! `lockring exec` kills its command before another client gets the lock, even if `exec` or a node
-//! is paused or killed.
+//! `lockring exec` kills its command before another client acquires the lock, even if `exec` or a
+//! node is paused or killed.
 //!
-//! `exec` starts a second process, the *supervisor*, which runs the command and kills it in time.
-//! See `src/cli/exec/mod.rs`.
+//! `exec` starts a second process, the *supervisor*, which runs the command and kills it before the
+//! lease can expire. See `src/cli/exec/mod.rs`.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
@@ -27,7 +27,7 @@ const LOST: i32 = 123;
 const SUPERVISOR_KILLED: i32 = 124;
 
 /// A command that ignores SIGTERM, with one child in its process group and one outside of it. Each
-/// of the three processes writes its id to a file.
+/// of the three processes writes its process ID to a file.
 const STUBBORN: &str = "trap '' TERM; cd \"$0\"; \
     sh -c 'echo $$ > near.new; mv near.new near; exec sleep 600' & \
     setsid sh -c 'echo $$ > far.new; mv far.new far; exec sleep 600' & \
@@ -54,7 +54,7 @@ impl Exec {
     fn start_with(cluster: &Cluster, options: &[&str], script: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let process = isolated_command("setpriv")
-            // Ctrl-C ends the tests, but does not reach the process group of `exec`.
+            // Ctrl-C kills the test process, but does not reach the process group of `exec`.
             .args(["--pdeathsig", "KILL"])
             // `exec` does not forward signals that it ignores. The tests may run under `nohup`,
             // which ignores SIGHUP, so `env` makes `exec` start without ignored signals.
@@ -66,8 +66,8 @@ impl Exec {
             .args(["--", "sh", "-c", script])
             .arg(dir.path())
             .stdin(Stdio::null())
-            // As a shell with job control does. The group of the tests may lead their session, as
-            // in a container, and `exec` would ignore SIGTSTP there.
+            // Use a new process group, as a shell with job control does. The test process may be in
+            // the session leader's group, as in a container, where `exec` would ignore SIGTSTP.
             .process_group(0)
             .spawn()
             .unwrap();
@@ -93,7 +93,7 @@ impl Exec {
         pid_in(Path::new(&children)).await
     }
 
-    /// Waits for the three processes of [`STUBBORN`], and returns their ids.
+    /// Waits for the three processes of [`STUBBORN`], and returns their process IDs.
     pub(crate) async fn all(&self) -> [Pid; 3] {
         let itself = self.file("itself");
         let near = self.file("near");
@@ -132,7 +132,7 @@ fn cpu_ticks(stat: &str) -> u64 {
     times.map(|ticks| ticks.parse::<u64>().unwrap()).sum()
 }
 
-/// A zombie does not count as running. It can remain forever if process 1 does not reap orphans.
+/// A zombie is not treated as running, because it remains forever if PID 1 does not reap orphans.
 pub(crate) fn is_running(pid: Pid) -> bool {
     state(pid).is_some_and(|state| !['Z', 'X'].contains(&state))
 }
@@ -144,7 +144,7 @@ async fn wait_state(pid: Pid, wanted: fn(Option<char>) -> bool) {
         .unwrap();
 }
 
-/// Acquires the lock with another session, and checks at once that none of the processes is
+/// Acquires the lock with another session, and immediately checks that none of the processes is
 /// running.
 pub(crate) async fn acquire_after_end(caller: &Caller, pids: &[Pid]) -> Granted {
     let session = caller.open("next").await;
@@ -217,15 +217,15 @@ async fn command_continues_after_a_leader_failure() {
     assert_eq!(exec.ended().await.code(), Some(7));
 }
 
-/// Regression test: the event stream of a session was the only way to learn of a revocation. If its
-/// node hung, `exec` renewed the session at the other nodes, and its command ran beside the next
-/// holder.
+/// Regression test: a client could learn of a revocation only from its session's event stream. If
+/// the node that served the stream hung, `exec` kept renewing the session on the other nodes, and
+/// its command ran concurrently with the next holder.
 #[tokio::test]
 async fn revoked_command_is_killed_before_the_next_grant_if_a_node_is_paused() {
     let mut cluster = three_nodes_with_fast_elections().await;
     let mut exec = Exec::start(&cluster, "10s", STUBBORN);
     let all = exec.all().await;
-    // The client prefers the leader, so that node has the event stream.
+    // The client prefers the leader, so the leader serves the event stream.
     let leader = cluster.leader().await.unwrap();
     cluster.pause(leader).unwrap();
     let others = Caller::of_nodes(&cluster, cluster.others(leader));
@@ -254,7 +254,7 @@ async fn command_of_a_paused_supervisor_is_killed_in_time() {
     let mut exec = Exec::start(&cluster, "5s", STUBBORN);
     let all = exec.all().await;
     kill_process(exec.supervisor().await, Signal::STOP).unwrap();
-    // Without the nodes, `exec` cannot renew the lease.
+    // While the node is paused, `exec` cannot renew the lease.
     for id in cluster.ids() {
         cluster.pause(id).unwrap();
     }
@@ -282,12 +282,13 @@ async fn background_processes_are_killed_before_the_release() {
     assert_eq!(exec.ended().await.code(), Some(7));
 }
 
-/// A command that exits with 7, and leaves a process behind that then runs `script`.
+/// Returns a command that exits with code 7, and leaves behind a process that then runs `script`.
 fn leaving_behind(script: &str) -> String {
     format!("cd \"$0\"; (while [ -e /proc/$$ ]; do sleep 0.01; done; {script}) & exit 7")
 }
 
-/// Regression test: `tee >(gzip >out)` left a broken file.
+/// Regression test: descendants were killed as soon as the command exited, so `tee >(gzip >out)`
+/// left a corrupt file.
 #[tokio::test]
 async fn descendant_may_finish_after_the_command() {
     let cluster = one_node().await;
@@ -296,10 +297,11 @@ async fn descendant_may_finish_after_the_command() {
     assert!(exec.file("out").exists());
 }
 
-/// A script that runs `prelude`, starts a worker through `launcher`, and waits for it.
+/// Returns a script that runs `prelude`, starts a worker through `launcher`, and waits for it.
 ///
-/// The worker writes its process ID to `worker`. After SIGTERM, it waits until the script has
-/// ended, and creates `cleaning`. When the test has created `proceed`, it creates `cleaned`.
+/// The worker writes its process ID to the file `worker`. After SIGTERM, the worker waits until the
+/// script has exited, and creates `cleaning`. Once the test has created `proceed`, the worker
+/// creates `cleaned`.
 fn script_with_worker(prelude: &str, launcher: &str) -> String {
     let worker = "clean_up() { \
             while [ -e /proc/$0 ]; do sleep 0.01; done; : > cleaning; \
@@ -317,7 +319,8 @@ async fn finish_cleanup(exec: &Exec, caller: &Caller) {
     exec.wait_for_file("cleaned").await;
 }
 
-/// Why the lease with this fence has ended, and the explanation of `lockring why`.
+/// Returns the cause of the end of the lease with this fencing token, and the explanation from
+/// `lockring why`.
 async fn end_of_lease(caller: &Caller, fence: u64) -> (String, String) {
     let why = caller
         .get(&format!("/v1/locks/job/why?fence={fence}"))
@@ -326,7 +329,8 @@ async fn end_of_lease(caller: &Caller, fence: u64) -> (String, String) {
     (cause.to_owned(), why["explanation"].to_string())
 }
 
-/// Regression test: the script died of SIGTERM at once, and the worker was killed in its handler.
+/// Regression test: SIGTERM killed the script immediately, and the worker was then killed while its
+/// signal handler was still running.
 #[tokio::test]
 async fn program_below_a_script_cleans_up_after_sigterm() {
     let cluster = one_node().await;
@@ -384,18 +388,18 @@ async fn second_signal_kills_the_descendants_and_fails_the_run() {
     exec.wait_for_file("cleaning").await;
     kill_process(exec.pid(), Signal::HUP).unwrap();
     assert_eq!(exec.ended().await.code(), Some(128 + 9));
-    // The run has not started a period.
+    // The lock is available, so the run has not started a `--once-per` period.
     acquire_after_end(&Caller::of(&cluster), &[worker]).await;
 }
 
-/// Regression test: these runs exited with 0 and started a period, although their work was not
-/// done.
+/// Regression test: these runs exited with code 0 and started a `--once-per` period, although their
+/// work was incomplete.
 #[tokio::test]
 async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
     let cluster = one_node().await;
     let options = ["--ttl", "10m", "--wait", "1m", "--once-per", "1h"];
-    // Each run starts only if the run before it has not started a period. A background job ignores
-    // SIGINT, so the first worker has to be killed.
+    // Each run can start only if the previous run has not started a period. A background job
+    // ignores SIGINT, so the first worker has to be killed.
     for (signal, launcher, code) in [(Signal::INT, "", 137), (Signal::TERM, "setsid", 143)] {
         let script = format!(
             "cd \"$0\"; trap 'exit 0' INT TERM; \
@@ -409,11 +413,12 @@ async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
     acquire_after_end(&Caller::of(&cluster), &[]).await;
 }
 
-/// Regression test: the signal also ends a helper such as `tee`, which made a clean shutdown fail.
+/// Regression test: the signal also kills helpers such as `tee`, which caused a clean shutdown to
+/// be reported as a failure.
 #[tokio::test]
 async fn helper_that_dies_before_the_command_does_not_change_the_exit_code() {
     let cluster = one_node().await;
-    // `cat` ignores SIGTERM, reaps no child, and ends when the test opens and closes the pipe.
+    // `cat` ignores SIGTERM, reaps no children, and exits when the test opens and closes the pipe.
     let script = "cd \"$0\"; mkfifo pipe; sh -c 'echo $$ > new; mv new helper; exec sleep 600' & \
         trap '' TERM; : > begun; exec cat pipe";
     let mut exec = Exec::start(&cluster, "10m", script);
@@ -425,8 +430,8 @@ async fn helper_that_dies_before_the_command_does_not_change_the_exit_code() {
     assert_eq!(exec.ended().await.code(), Some(0));
 }
 
-/// Regression test: the worker got SIGTERM although its supervisor was alive and responsible for
-/// it.
+/// Regression test: the worker received SIGTERM although its own supervising parent was alive and
+/// responsible for stopping it.
 #[tokio::test]
 async fn process_group_with_a_live_parent_is_left_to_that_parent() {
     let cluster = one_node().await;
@@ -445,7 +450,8 @@ async fn process_group_with_a_live_parent_is_left_to_that_parent() {
     );
 }
 
-/// Regression test: a shell whose child got SIGTERM first went on with its next line.
+/// Regression test: if a shell's child received SIGTERM before the shell did, the shell continued
+/// with its next command.
 #[tokio::test]
 async fn sigterm_in_the_grace_period_does_not_let_a_script_continue() {
     let cluster = one_node().await;
@@ -461,7 +467,7 @@ async fn sigterm_in_the_grace_period_does_not_let_a_script_continue() {
 async fn signal_in_the_grace_period_fails_the_run() {
     let cluster = one_node().await;
     let options = ["--ttl", "10m", "--wait", "1m", "--once-per", "1h"];
-    // Each run starts only if the run before it has not started a period.
+    // Each run can start only if the previous run has not started a period.
     for (signal, code) in [("TERM", Some(143)), ("HUP", Some(137)), ("KILL", None)] {
         let script = format!(
             "read _ _ _ exec _ < /proc/$PPID/stat; \
@@ -482,7 +488,8 @@ async fn descendant_may_finish_after_the_command_has_died_of_sighup() {
     assert!(exec.file("out").exists());
 }
 
-/// Regression test: `why` reported each restart of a daemon as a loss that a reaper had seen.
+/// Regression test: `why` reported each restart of a daemon as a lost lock that a reaper had
+/// detected.
 #[tokio::test]
 async fn orderly_stop_releases_the_lock_unless_it_has_a_lock_delay() {
     let cluster = one_node().await;
@@ -511,7 +518,7 @@ async fn orderly_stop_releases_the_lock_unless_it_has_a_lock_delay() {
     }
 }
 
-/// Regression test: the lock stayed held until its TTL had passed.
+/// Regression test: the lock remained held until its TTL expired.
 #[tokio::test]
 async fn waiter_that_is_terminated_as_it_is_granted_the_lock_releases_it() {
     let cluster = one_node().await;
@@ -533,11 +540,12 @@ async fn waiter_that_is_terminated_as_it_is_granted_the_lock_releases_it() {
     acquire_after_end(&caller, &[]).await;
 }
 
-/// Regression test: a restarted daemon was killed in silence, and messages were written in pieces.
+/// Regression test: `exec` killed a restarted daemon without reporting it, and split its messages
+/// across multiple writes.
 #[tokio::test]
 async fn killed_daemon_is_named_in_one_write() {
     let cluster = one_node().await;
-    // Each write is a datagram.
+    // With a datagram socket, each write arrives as a separate message.
     let (messages, stderr) = UnixDatagram::pair().unwrap();
     let output = crate::support::lockring_command()
         .args(["exec", "job", "--quiet", "--ttl", "10m", "--endpoints"])
@@ -559,8 +567,8 @@ async fn killed_daemon_is_named_in_one_write() {
 #[tokio::test]
 async fn terminal_stop_and_continue_apply_to_exec_and_its_command() {
     let cluster = one_node().await;
-    // The shell replaces itself with `sleep`. If it started a child instead, it could be stopped
-    // while it forks, and would show another state than `T`.
+    // The shell replaces itself with `sleep`. If it started a child instead, it could be stopped in
+    // the middle of the fork, and would then show a state other than `T`.
     let script = "cd \"$0\"; echo $$ > itself.new; mv itself.new itself; exec sleep 5";
     let mut exec = Exec::start(&cluster, "10m", script);
     let itself = pid_in(&exec.file("itself")).await;

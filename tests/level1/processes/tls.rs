@@ -1,4 +1,4 @@
-//! A cluster with TLS on all ports, and with tokens.
+//! A cluster with TLS on all ports, and with access tokens.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -114,14 +114,14 @@ async fn cluster_with_tls_and_tokens_serves_only_allowed_requests() {
     let other = Authority::new();
     let with_other_ca = Api::with_ca(api.url(), &other.pem).unwrap();
     with_other_ca.get("/readyz").await.unwrap_err();
-    // Connections between nodes need a client certificate.
+    // Connections between nodes require a client certificate.
     let peer = format!("https://{}", cluster.peer(1));
     let peer = Api::with_ca(&peer, &ours.pem).unwrap();
     let refused = format!("{:#}", peer.get("/").await.unwrap_err());
     assert!(refused.contains("CertificateRequired"), "{refused}");
 }
 
-/// Regression test: an update of rcgen changed its default to P-384.
+/// Regression test: an update of rcgen changed its default curve to P-384.
 #[test]
 fn keys_have_the_curve_that_all_clients_support() {
     let ours = Authority::new();
@@ -206,11 +206,11 @@ async fn command_line_uses_the_given_ca_and_token() {
     };
     // The lock is already held.
     expect_code(3, run(&["acquire", "demo"], &trusting(WORKER)));
-    // Without a token, or with one that lacks the permission.
+    // Without an access token, or with a token that lacks the permission.
     expect_code(4, run(&["locks"], &["--cacert", "ca.pem"]));
     expect_code(4, run(&["acquire", "demo"], &trusting(READER)));
     expect_code(4, run(&["cluster", "transfer"], &trusting(WORKER)));
-    // The roots of the system count only if there is no CA.
+    // The system's root certificates are used only if no CA is specified.
     std::fs::copy(dir.join("theirs.pem"), dir.join("system.pem")).unwrap();
     let without_ca = run(&["locks"], &["--token", WORKER]);
     let message = String::from_utf8_lossy(&without_ca.stderr);
@@ -218,7 +218,7 @@ async fn command_line_uses_the_given_ca_and_token() {
     expect_code(5, without_ca);
     std::fs::copy(dir.join("ca.pem"), dir.join("system.pem")).unwrap();
     expect_code(0, run(&["locks"], &["--token", WORKER]));
-    // A client certificate replaces the token.
+    // A client certificate can be used instead of an access token.
     let mut issue = lockring_command();
     issue.args(["cert", "watcher", "--dir"]).arg(dir);
     expect_code(0, issue.output().unwrap());
@@ -237,7 +237,7 @@ async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
     let both = format!("{}{}", old.pem, new.pem);
     let mut cluster = old.start_for(3, &both).await;
     let ids: Vec<u64> = cluster.ids().collect();
-    // Replaces all files in one step, as Kubernetes does with a mounted secret.
+    // Replaces all files atomically, as Kubernetes does with a mounted secret.
     let dir = old.files.path();
     let reload = async |cluster: &Cluster, times: usize, cas: &str, certificate: &Authority| {
         let version = dir.join(times.to_string());
@@ -273,7 +273,7 @@ async fn ca_of_a_running_cluster_is_replaced_without_downtime() {
 
     let with_old_ca = Api::with_ca(cluster.api(1).url(), &old.pem).unwrap();
     with_old_ca.get("/readyz").await.unwrap_err();
-    // The nodes accept each other's new certificates, also after a restart.
+    // The nodes accept each other's new certificates, even after a restart.
     for id in &ids {
         cluster.kill(*id).unwrap();
         cluster.restart(*id).unwrap();
@@ -307,7 +307,8 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
     let mut unchanged = watch(WATCHER).await;
     let mut changed = watch(WORKER).await;
 
-    // Reduces the permissions of the worker's token, and deletes the last token: the reader's.
+    // Reduce the permissions of the worker's access token, and delete the last token, which is the
+    // reader's.
     let path = cluster.config_path(1);
     let config = std::fs::read_to_string(&path).unwrap();
     let narrowed = config.replace(r#"["read", "lock"]"#, r#"["read"]"#);
@@ -324,7 +325,7 @@ async fn tokens_and_certificates_are_replaced_without_a_restart() {
     });
     reloaded.await.unwrap();
     assert_eq!(acquire(&api.with_token(READER), "after").await.0, 401);
-    // Open connections continue, but not the event stream of a changed token.
+    // Open connections are unaffected, except that the event stream of the changed token is closed.
     let other = cluster.api(2).with_token(WORKER);
     assert_eq!(acquire(&other, "seen").await.0, 200);
     let mut seen = Vec::new();
@@ -355,7 +356,7 @@ async fn certificate_is_loaded_when_it_becomes_valid() {
     let key = |name| KeyPair::from_pem(&std::fs::read_to_string(path(name)).unwrap()).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&ours.pem, key("ca.key")).unwrap();
     let mut renewed = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-    // A node reads the file within two seconds.
+    // A node detects the new file within two seconds, when the certificate is not valid yet.
     renewed.not_before = (SystemTime::now() + Duration::from_secs(5)).into();
     let renewed = renewed.signed_by(&key("127.0.0.1.key"), &issuer).unwrap();
     std::fs::write(path("127.0.0.1.pem"), renewed.pem()).unwrap();
@@ -366,7 +367,7 @@ async fn certificate_is_loaded_when_it_becomes_valid() {
     assert!(cluster.log_tail(1).matches("cannot reload").count() <= 1);
 }
 
-/// An upgrade of the Helm chart can name a token before it exists.
+/// An upgrade of the Helm chart can configure an access token before the token's file exists.
 #[tokio::test]
 async fn node_restarts_before_the_file_of_a_new_token_exists() {
     let ours = Authority::new();

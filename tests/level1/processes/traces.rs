@@ -71,7 +71,7 @@ async fn request_to_a_follower_is_one_trace() {
     tokio::time::timeout(TIMEOUT, both).await.unwrap();
 }
 
-/// Starts one node with this collector and these further variables.
+/// Starts one node with this collector and the additional environment variables `more`.
 async fn node_with(collector: &str, more: &[(&str, &str)]) -> Cluster {
     let mut options = cluster_options(1);
     let all = [

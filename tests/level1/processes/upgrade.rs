@@ -1,8 +1,8 @@
 //! A rolling upgrade to a version with a newer feature level.
 //!
-//! The old version is this one, or the program that `LOCKRING_OLD` names: `tests/level3/package`
-//! sets that of a release. There is no next version yet. A test build behaves like one if
-//! `LOCKRING_PLANT` is set to `next-level`.
+//! The old version is the binary that `LOCKRING_OLD` specifies, or the current build by default.
+//! `tests/level3/package` sets the variable to a release binary. There is no next version yet, so a
+//! test build simulates one if `LOCKRING_PLANT` is set to `next-level`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -61,9 +61,9 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
     });
     let load: Vec<_> = load.collect();
     for id in [1, 2, 3] {
-        // As long as there is an old node, the others use its feature level.
+        // As long as an old node remains, the other nodes use its feature level.
         assert_eq!(level(&cluster, id).await.as_deref(), Some("0"));
-        // The load is running.
+        // Wait until the workers are making progress.
         let before = done.load(Ordering::Relaxed);
         let more = async || (done.load(Ordering::Relaxed) > before + 30).then_some(());
         wait_for("locks", Duration::from_secs(60), more)
@@ -85,7 +85,7 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
     old_version_is_refused(&mut cluster).await;
 }
 
-/// The old version cannot read what the new one has written, and cannot join again.
+/// The old version cannot read the data that the new version has written, and cannot rejoin.
 async fn old_version_is_refused(cluster: &mut Cluster) {
     restart_with(cluster, 3, &old(), "none").await;
     let exit = cluster.wait_exit(3, Duration::from_secs(60)).await.unwrap();

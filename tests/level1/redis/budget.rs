@@ -12,7 +12,8 @@ use super::commands::connect_with;
 use crate::support;
 use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
-/// As Redisson does, this marks the release, so that a repeated request is recognized.
+/// Like Redisson's release script, this script writes a marker key so that a retry can be
+/// recognized.
 const RELEASE: &str = r"
     if redis.call('hincrby', KEYS[1], ARGV[1], -1) > 0 then
         redis.call('pexpire', KEYS[1], 600000)
@@ -22,7 +23,7 @@ const RELEASE: &str = r"
     end
     return redis.call('set', KEYS[2], 1, 'px', 600000)";
 
-/// Nodes with the token `a`, which has these quotas, and the token `b`.
+/// Starts one node with the access token `a`, which has these quotas, and the access token `b`.
 async fn with_quotas(quotas: &str) -> (Nodes, Api) {
     let rights = r#"permissions = ["read", "lock"]"#;
     let sections = token("a", &format!("{rights}\n{quotas}")) + &token("b", rights);
@@ -31,13 +32,13 @@ async fn with_quotas(quotas: &str) -> (Nodes, Api) {
     (nodes, api)
 }
 
-/// A metric of the token `a`.
+/// Returns a metric of the access token `a`.
 async fn metric(api: &Api, name: &str) -> u64 {
     let name = format!("lockring_token_{name}{{token=\"a\"}}");
     support::metric(api.url(), &name).await
 }
 
-/// Regression test: the state had no limit in bytes.
+/// Regression test: there was no limit on the size of the state in bytes.
 #[tokio::test]
 async fn token_that_stores_too_much_can_only_extend_and_release() {
     let (nodes, api) = with_quotas("stored_mib_max = 1").await;
@@ -57,7 +58,7 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
     assert!((1_040_000..=1 << 20).contains(&metric(&api, "stored_bytes").await));
     let refused = api.post("/v1/locks/over-http/acquire", json!({})).await;
     assert_eq!(refused.unwrap().body["limit"], "stored_mib");
-    // An acquire that also extends a key does not get the reserve.
+    // An acquire may not use the reserve above the quota, even if it also extends a key.
     let join = "redis.call('hset', 'lock', 'other', 1) redis.call('set', 'mark', 1, 'px', 9000)";
     let joined: Result<Value, _> = Script::new(join).invoke_async(&mut client).await;
     assert_eq!(joined.unwrap_err().code(), Some("OOM"));
@@ -90,10 +91,11 @@ async fn token_that_stores_too_much_can_only_extend_and_release() {
     assert_eq!(send(&mut other, "EXISTS lock").await, Ok(Value::Int(0)));
 }
 
-/// Regression test: the reserve ran out, because each mark is larger than its lock.
+/// Regression test: the reserve above the quota ran out, because each release marker is larger than
+/// its lock.
 #[tokio::test]
 async fn full_token_can_release_all_its_reentrant_locks_at_once() {
-    // The timeout of a request includes the time for those ahead of it in the pipeline.
+    // A request's timeout includes the time spent on earlier requests in the pipeline.
     const IN_FLIGHT: usize = 32;
 
     let (nodes, _) = with_quotas("stored_mib_max = 1").await;
@@ -157,8 +159,8 @@ async fn quota_of_requests_refuses_no_renewal_or_release() {
     assert_eq!(released, Ok(Value::Okay));
 }
 
-/// Regression test: the Redis port had no limit for these bytes, and over HTTP they made large
-/// renewals wait.
+/// Regression test: the Redis port did not limit the memory for incomplete requests and unread
+/// replies. On the HTTP port, that memory use blocked large renewals.
 #[tokio::test]
 async fn unfinished_requests_and_unread_replies_make_room_for_a_large_renewal() {
     let (nodes, api) = with_quotas("").await;
@@ -196,12 +198,13 @@ async fn renew_while_memory_is_full(api: &Api, address: &str, request: &str) -> 
     let mut open = Vec::new();
     for _ in 0..100 {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        // The node may have closed it already.
+        // The node may have closed the connection already.
         let _ = stream.write_all(request.as_bytes()).await;
         open.push(stream);
     }
 
-    // A third of them have room. Until the others are closed, the node is still reading.
+    // A third of the connections fit into the memory limit. The node keeps reading until it has
+    // closed the rest.
     let progress = async || match metric(api, "closed_connections_total").await - before {
         67.. => Some(WaitProgress::Done(())),
         closed => Some(WaitProgress::At(closed)),
@@ -216,13 +219,14 @@ async fn renew_while_memory_is_full(api: &Api, address: &str, request: &str) -> 
     renewed.await.unwrap()
 }
 
-/// Regression test: such a watcher kept an old table of the ring, which was not counted.
+/// Regression test: a watcher that did not read kept an old ring table in memory, and that memory
+/// was not charged to its access token.
 #[tokio::test]
 async fn table_counts_for_a_watcher_of_a_ring_that_does_not_read() {
     let (_nodes, api) = with_quotas("").await;
     let opened = api.post("/v1/sessions", json!({"ttl_ms": 600_000})).await;
     let session = opened.unwrap().body["session"].take();
-    // With 20 members, the text of an event has about 80 KB.
+    // With 20 members, a serialized event is about 80 KB long.
     let change = async |nth: usize| {
         let address = |at| (format!("a{at}"), json!(format!("{nth:\">256}")));
         let addresses: serde_json::Map<_, _> = (0..8).map(address).collect();
@@ -237,7 +241,7 @@ async fn table_counts_for_a_watcher_of_a_ring_that_does_not_read() {
     let mut watcher = watcher.unwrap();
     let request = b"GET /v1/rings/r/watch HTTP/1.1\r\nhost: x\r\nauthorization: Bearer a\r\n\r\n";
     watcher.write_all(request).await.unwrap();
-    // First, the buffers of the operating system must fill up.
+    // The kernel's socket buffers have to fill up first.
     for nth in 20..200 {
         change(nth).await;
         if metric(&api, "in_flight_bytes").await > 200_000 {

@@ -1,10 +1,10 @@
-//! Locks that are more than a token: hashes, lists, sets, sorted sets and counters.
+//! Locks that contain more than a lock value: hashes, lists, sets, sorted sets and counters.
 
 use redis::{Script, Value};
 
 use crate::support::redis::{Nodes, connect, send};
 
-/// Takes a reentrant lock, or takes it again.
+/// Acquires or re-enters a reentrant lock.
 const LOCK: &str = r"
     if redis.call('exists', KEYS[1]) == 0 or redis.call('hexists', KEYS[1], ARGV[1]) == 1 then
         redis.call('hincrby', KEYS[1], ARGV[1], 1)
@@ -58,7 +58,7 @@ async fn lock_in_another_form_is_held_by_others() {
             assert_eq!(left, Ok(-1), "{hold}");
         }
         if !hold.starts_with("ZADD") {
-            // This is how a semaphore looks for room.
+            // This is how a semaphore checks for a free permit.
             let Ok(Value::Int(count)) = send(&mut client, "ZCARD a").await else {
                 panic!("{hold}");
             };
@@ -68,7 +68,7 @@ async fn lock_in_another_form_is_held_by_others() {
     }
 }
 
-/// Takes one of `ARGV[2]` permits for the client `ARGV[1]`, as DistributedLock for .NET does.
+/// Acquires one of `ARGV[2]` permits for the client `ARGV[1]`, as DistributedLock for .NET does.
 const ACQUIRE_PERMIT: &str = r"
     redis.replicate_commands()
     local time = redis.call('time')
@@ -105,7 +105,8 @@ async fn changes_of_a_collection_at_the_same_time_are_all_made() {
         let mut client = nodes.connect(id).await;
         counting.push(tokio::spawn(async move {
             for _ in 0..25 {
-                // On a busy machine, a follower can lose against the leader until it gives up.
+                // On a loaded host, a request on a follower can keep hitting write conflicts with
+                // the leader's requests until it times out.
                 while let Err(error) = send(&mut client, "HINCRBY h n 1").await {
                     assert_eq!(error.code(), Some("TRYAGAIN"));
                 }
@@ -138,7 +139,7 @@ async fn fencing_counter_never_falls() {
             .await
             .unwrap();
     }
-    // A request has only one fence.
+    // A request can generate only one fencing token.
     let twice = Script::new("redis.call('incr', KEYS[1]) return redis.call('incr', KEYS[1])");
     let twice = twice.key("redisson_lock_token:{a}");
     let twice: Result<i64, _> = twice.invoke_async(&mut client).await;
@@ -213,7 +214,7 @@ async fn all_keys_are_listed_in_parts() {
     assert!(send(&mut client, "SCAN 99").await.is_err());
 }
 
-/// Regression test: one request with a pattern of 1 MB stopped a node for minutes.
+/// Regression test: a single request with a 1 MB pattern blocked a node for minutes.
 #[tokio::test]
 async fn long_pattern_is_refused() {
     let nodes = Nodes::one().await;

@@ -1,4 +1,4 @@
-//! The replies to Redis commands, and their effects on the lock that has the name of the key.
+//! The replies to Redis commands, and their effects on the lock that is named after the key.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ async fn key_is_a_lock_with_a_token_and_an_expiry() {
         ("EXISTS a b", int(1)),
         ("TYPE a", Value::SimpleString("string".into())),
         ("TTL a", int(60)),
-        // With IFEQ, a command does nothing unless the token is that of the holder.
+        // With IFEQ, a command has no effect unless the lock value is the holder's.
         ("FENCE a IFEQ one", fence.clone()),
         ("FENCE a IFEQ two", nil.clone()),
         ("SET a two IFEQ two PX 1000", nil.clone()),
@@ -83,7 +83,7 @@ async fn key_is_a_lock_with_a_token_and_an_expiry() {
         ("FENCE a IFEQ one", nil.clone()),
         ("EXPIRE a 10", int(0)),
         ("DELEX a IFEQ one", int(0)),
-        // Several keys change together, or not at all.
+        // Multiple keys are changed atomically.
         ("MSETNX b x c x", int(1)),
         ("MSETNX c y d y", int(0)),
         ("EXISTS b c d", int(2)),
@@ -137,7 +137,7 @@ async fn redis_clients_and_http_clients_exclude_each_other() {
     assert_eq!(seen["holders"][0]["owner"], "worker-1");
     let fence = seen["holders"][0]["fence"].as_u64().unwrap();
 
-    // An HTTP client that waits gets the lock before a Redis client that retries.
+    // A queued HTTP client acquires the lock before a Redis client that retries.
     let api = nodes.cluster.api(3);
     let waiting = tokio::spawn(async move {
         let body = json!({"wait_ms": 20_000, "owner": "waiter"});
@@ -153,7 +153,7 @@ async fn redis_clients_and_http_clients_exclude_each_other() {
     let granted = waiting.await.unwrap();
     assert_eq!(granted["fence"], fence + 1, "{granted}");
 
-    // The value of a lock that is held through HTTP is not a token of any Redis client.
+    // If a lock is held over HTTP, its value does not match any Redis client's lock value.
     let value = send(&mut client, "GET job").await.unwrap();
     assert_eq!(
         value,
@@ -164,7 +164,7 @@ async fn redis_clients_and_http_clients_exclude_each_other() {
     // The HTTP client did not set a TTL. The default is 10 s.
     check(&mut client, &[("TTL job", Value::Int(10))]).await;
 
-    // DEL ignores the token of the holder, so the history records that the lock was broken.
+    // DEL does not check the holder's lock value, so the history records that the lock was broken.
     check(&mut client, &[("DEL job", Value::Int(1))]).await;
     let history = get(&nodes, "/v1/locks/job/history").await;
     let events = history["events"].as_array().unwrap();
@@ -181,15 +181,15 @@ async fn requests_that_arrive_together_run_in_order_for_each_key() {
         .unwrap();
     let mut requests = String::new();
     let mut expected = String::new();
-    // These are more requests than a node runs at the same time. For each key, the result of the
-    // second request depends on the first.
+    // These are more requests than a node runs concurrently for one connection. For each key, the
+    // result of the second request depends on the first.
     for key in 0..100 {
         requests += &format!("SET k{key} one NX\r\nSET k{key} two NX\r\n");
         expected += "+OK\r\n$-1\r\n";
     }
     requests += "CLIENT SETNAME me\r\nDEL k1 k2 k3\r\nGET k3\r\nGET k4\r\nCLIENT GETNAME\r\n";
     expected += "+OK\r\n:3\r\n$-1\r\n$3\r\none\r\n$2\r\nme\r\n";
-    // Requests before an invalid one are answered. Those after it are not.
+    // The node replies to the requests before an invalid request, but not to those after it.
     requests += "GET k5\r\n*1\r\n+x\r\nGET k5\r\n";
     expected += "$3\r\none\r\n-ERR Protocol error: expected '$', got '+'\r\n";
     stream.write_all(requests.as_bytes()).await.unwrap();
@@ -293,7 +293,7 @@ pub(crate) async fn raw(port: u16, bytes: &[u8]) -> String {
     let mut reply = Vec::new();
     loop {
         let read = timeout(TIMEOUT, stream.read_buf(&mut reply)).await;
-        // If there is unread data, the node resets the connection. That counts as closed.
+        // If there is unread data, the node resets the connection. Treat a reset as a close.
         if let Ok(0) | Err(_) = read.expect("the node answers, or closes the connection") {
             break;
         }
@@ -340,7 +340,7 @@ async fn removed_token_is_rejected_on_open_connections() {
 
     let path = nodes.cluster.config_path(1);
     let config = std::fs::read_to_string(&path).unwrap();
-    // The last section has the token `removed`.
+    // The last section defines the access token `removed`.
     let (config, _) = config.rsplit_once("[[tokens]]").unwrap();
     std::fs::write(&path, config).unwrap();
     let pid = Pid::from_raw(nodes.cluster.pid(1).unwrap().cast_signed());

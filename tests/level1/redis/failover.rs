@@ -1,4 +1,4 @@
-//! What clients notice when a node stops or fails.
+//! What clients observe when a node stops or fails.
 
 use std::time::Duration;
 
@@ -10,19 +10,20 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::commands::raw;
 use crate::support::redis::{Nodes, TIMEOUT, send};
 
-/// Sends SIGTERM to a node, and does not wait until it has stopped.
+/// Sends SIGTERM to a node, without waiting for it to exit.
 fn terminate(nodes: &Nodes, id: u64) {
     let pid = Pid::from_raw(nodes.cluster.pid(id).unwrap().cast_signed());
     kill_process(pid.unwrap(), Signal::TERM).unwrap();
 }
 
-/// The port that a node names to clients.
+/// Returns the port of the master that a node reports to Sentinel clients.
 async fn named(nodes: &Nodes, id: u64) -> Option<u16> {
     let ask = b"SENTINEL get-master-addr-by-name lockring\r\nQUIT\r\n";
     raw(nodes.port(id), ask).await.lines().nth(4)?.parse().ok()
 }
 
-/// Regression test: the node closed the connections at once, and dropped what it had received.
+/// Regression test: the node closed its connections immediately, and dropped the requests that it
+/// had already received.
 #[tokio::test]
 async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
     let nodes = Nodes::three().await;
@@ -61,7 +62,7 @@ async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
     }
 }
 
-/// Regression test: without a leader, nodes named the dead one.
+/// Regression test: while there was no leader, nodes reported the dead leader as the master.
 #[tokio::test]
 async fn node_names_a_live_node_or_none() {
     let mut nodes = Nodes::three().await;
@@ -70,7 +71,7 @@ async fn node_names_a_live_node_or_none() {
     let dead = nodes.port(leader);
     let is_named = async || named(&nodes, others[0]).await.filter(|port| *port == dead);
     wait_for("the leader", TIMEOUT, is_named).await.unwrap();
-    // There can be no new leader.
+    // Kill two nodes, so that no new leader can be elected.
     nodes.cluster.kill(others[1]).unwrap();
     nodes.cluster.kill(leader).unwrap();
     let mut seen = Vec::new();
@@ -78,7 +79,8 @@ async fn node_names_a_live_node_or_none() {
         seen.push(port);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // On a busy machine, the node may have lost the others before the first question.
+    // `seen` is empty if the node detected the loss of its quorum before the first query, which can
+    // happen on a loaded host.
     assert!(
         seen.last()
             .is_none_or(|port| *port == nodes.port(others[0])),
@@ -100,7 +102,8 @@ async fn new_subscriber_gets_the_last_wake_up_but_no_other_message() {
                 .unwrap();
         }
     }
-    // The last channel is first, so that all messages have arrived before the others.
+    // Check the last channel first. Once its messages have reached node 2, so have the messages of
+    // all other channels.
     for (channel, count) in expected.into_iter().rev() {
         let request = format!("SUBSCRIBE {channel}\r\nQUIT\r\n");
         let message = format!("message\r\n${}\r\n{channel}\r\n$1\r\n7\r\n", channel.len());
@@ -113,8 +116,8 @@ async fn new_subscriber_gets_the_last_wake_up_but_no_other_message() {
     }
 }
 
-/// Regression test: Redisson closed its connections when it learned of the next leader, and never
-/// released the locks whose replies were on their way.
+/// Regression test: Redisson closed its connections when it learned of the new leader, and never
+/// released the locks whose acquire replies were still in flight.
 #[tokio::test]
 async fn node_that_stops_lets_redisson_release_but_not_acquire() {
     let nodes = Nodes::three().await;
@@ -147,7 +150,7 @@ async fn node_that_stops_lets_redisson_release_but_not_acquire() {
     };
     assert_eq!(refused.as_deref(), Some("CLUSTERDOWN"));
 
-    // On a busy machine, the node may have closed the connection by now.
+    // On a loaded host, the node may have closed the connection by now.
     for (script, lock, holder) in [(release, 0, holder), (acquire, lock, "another client")] {
         assert!(matches!(
             run(script, lock, holder).await,

@@ -1,6 +1,7 @@
-//! Limits refuse an acquire, but not the renewal or the release of what was granted.
+//! Limits can reject an acquire, but not the renewal or release of a lock that was granted.
 //!
-//! The scripts here have the shape of Redisson's. `libraries.rs` has the real one.
+//! The scripts in this file imitate Redisson's. `tests/level2/alone/libraries.rs` tests the real
+//! library.
 
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ async fn hundred_fenced_locks_with_the_longest_names_are_renewed_together() {
     assert!(ms_left(&client, names[99]).await > 600_000);
 }
 
-/// Regression test: such a request was committed in parts.
+/// Regression test: a request with too many keys was split across multiple commits.
 #[tokio::test]
 async fn request_with_too_many_keys_changes_none() {
     let nodes = Nodes::one().await;
@@ -72,7 +73,8 @@ async fn request_with_too_many_keys_changes_none() {
     assert_eq!(ms_left(&client, "1").await, -1);
 }
 
-/// Regression test: a writer got in beside a reader whose renewal kept losing.
+/// Regression test: a writer acquired the lock while a reader was still using it, because the
+/// reader's renewal kept hitting write conflicts.
 #[tokio::test]
 async fn locks_of_redisson_whose_holders_share_a_key_are_refused() {
     let nodes = Nodes::one().await;
@@ -98,13 +100,15 @@ async fn renewal_that_keeps_losing_warns_with_advice() {
     keeps_losing_and_warns("redis.call('pexpire', 'busy', 600000)").await;
 }
 
-/// A renewal on the same connection is not even read until such a request has ended.
+/// The node does not even read a renewal on the same connection until such an acquire has
+/// completed.
 #[tokio::test]
 async fn acquire_that_keeps_losing_warns_with_advice() {
     keeps_losing_and_warns("redis.call('hset', 'busy', 'holder' .. ARGV[1], 1)").await;
 }
 
-/// Runs a slow script with this command at a follower, while the leader keeps changing its key.
+/// Runs a slow script that contains `command` on a follower, while a client on the leader keeps
+/// changing the script's key.
 async fn keeps_losing_and_warns(command: &str) {
     let nodes = Nodes::apart(Duration::from_millis(20)).await;
     let leader = nodes.cluster.leader().await.unwrap();
@@ -126,9 +130,11 @@ async fn keeps_losing_and_warns(command: &str) {
     assert!(metrics.contains(REFUSED) && !metrics.contains(&format!("{REFUSED} 0")));
 }
 
-/// Regression test: only the time after a request's own conflicts counted, so a permit could expire
-/// without a warning while its renewal was queued. No request conflicts here. Each needs a round
-/// trip of 100 ms, so the last of 32 is queued for at least 3 s, however fast the machine is.
+/// Regression test: only the delay after a request's own write conflicts was measured, so a permit
+/// could expire without a warning while its renewal was queued.
+///
+/// No request conflicts in this test. Each request needs a round trip of 100 ms, so the last of 32
+/// is queued for at least 3 s, however fast the host is.
 #[tokio::test]
 async fn renewal_that_waits_behind_other_requests_warns() {
     let nodes = Nodes::apart(Duration::from_millis(50)).await;
@@ -151,7 +157,8 @@ async fn renewal_that_waits_behind_other_requests_warns() {
     }
 }
 
-/// Regression test: each request ran again until it won, so a long one might never commit.
+/// Regression test: each request was re-executed until it had no write conflict, so a long request
+/// could starve.
 #[tokio::test]
 async fn requests_for_the_same_key_need_one_proposal_each() {
     let nodes = Nodes::one().await;
@@ -163,7 +170,7 @@ async fn requests_for_the_same_key_need_one_proposal_each() {
     assert!(proposals < 40, "{proposals}");
 }
 
-/// Regression test: the digest of a key of a megabyte kept a thread that serves clients.
+/// Regression test: hashing a 1 MB key blocked a thread that serves clients.
 #[tokio::test]
 async fn all_commands_have_the_same_limit_for_keys_and_channels() {
     let nodes = Nodes::one().await;
@@ -177,7 +184,7 @@ async fn all_commands_have_the_same_limit_for_keys_and_channels() {
         "EVAL return(redis.call('get',ARGV[1])) 0 #",
     ] {
         let mut client = nodes.connect(1).await;
-        // The prefix of the database does not count.
+        // The database prefix does not count toward the limit.
         send(&mut client, "SELECT 15").await.unwrap();
         let with = |bytes| line.replace('#', &"n".repeat(bytes));
         send(&mut client, &with(2048)).await.expect(line);
@@ -215,7 +222,7 @@ async fn acquire_is_refused_if_its_release_would_be_and_the_node_warns() {
     wait_for("the warning", TIMEOUT, has_warned).await.unwrap();
 }
 
-/// Regression test: each lock left a counter behind, until the cluster had no more sessions.
+/// Regression test: each lock leaked a counter, until the cluster ran out of sessions.
 #[tokio::test]
 async fn counter_of_a_fenced_lock_lives_a_minute_longer_than_its_lock() {
     let rights = r#"permissions = ["read", "lock"]"#;
@@ -262,7 +269,8 @@ async fn flush_needs_a_setting_and_a_permission_and_spares_other_locks() {
     assert_eq!(left, ["http"]);
 }
 
-/// Regression test: a script could choose the random numbers of other clients.
+/// Regression test: by setting the seed, a script could control the random numbers of other
+/// clients.
 #[tokio::test]
 async fn seed_of_a_script_ends_with_its_run() {
     let nodes = Nodes::one().await;

@@ -6,8 +6,8 @@ use tokio::net::TcpStream;
 
 use crate::support::redis::{Nodes, send};
 
-/// Sends requests and a final `QUIT` at once, without waiting for each reply. Returns the first
-/// word of each line of the replies.
+/// Sends the requests and a final `QUIT` as one pipeline. Returns the first word of each line of
+/// the replies.
 async fn replies(nodes: &Nodes, requests: &str) -> String {
     let requests = requests.replace("; ", "\r\n") + "\r\nQUIT\r\n";
     let mut stream = TcpStream::connect(("127.0.0.1", nodes.port(1)))
@@ -54,7 +54,7 @@ async fn transaction_that_cannot_run_completely_has_no_effect() {
             "MULTI; EVAL x 0; DEL a; EXEC; EXISTS a",
             "+OK -ERR +QUEUED -EXECABORT :1 +OK",
         ),
-        // `WATCH` without a key fails, and the connection is closed. So `DEL` does not run, and the
+        // `WATCH` without a key fails and closes the connection, so `DEL` does not run, and the
         // next connection finds `a` unchanged.
         ("WATCH; MULTI; DEL a; EXEC", "-ERR"),
         ("EXISTS a", ":1 +OK"),

@@ -26,7 +26,7 @@ const EXTEND: &str = r"
     redis.call('pexpire', KEYS[1], expiry)
     return 1";
 
-/// Takes all keys or none.
+/// Acquires all keys or none.
 const ACQUIRE: &str = r"
     for _, key in ipairs(KEYS) do
         if redis.call('exists', key) == 1 then return 0 end
@@ -36,8 +36,8 @@ const ACQUIRE: &str = r"
     end
     return #KEYS";
 
-/// Like [`ACQUIRE`], but a holder can take its keys again with another token. The first `ARGV[2]`
-/// bytes of a token identify the holder.
+/// Like [`ACQUIRE`], but a holder can reacquire its keys with a different lock value. The first
+/// `ARGV[2]` bytes of a lock value identify the holder.
 const OBTAIN: &str = r"
     local pairs = {}
     for _, key in ipairs(KEYS) do
@@ -54,7 +54,8 @@ const OBTAIN: &str = r"
     for _, key in ipairs(KEYS) do redis.call('pexpire', key, ARGV[3]) end
     return redis.status_reply('OK')";
 
-/// The beginning of the next three scripts: they do nothing if a key has another token.
+/// The common prefix of the next three scripts, which makes them do nothing if a key contains a
+/// different lock value.
 const CHECK: &str = r"
     local tokens = redis.call('mget', unpack(KEYS))
     for i in ipairs(KEYS) do
@@ -135,8 +136,8 @@ async fn script_can_read_the_fence_of_a_lock_that_it_extends() {
     let extended: Value = extend.arg("t").invoke_async(&mut client).await.unwrap();
     assert_eq!(extended, fence);
     assert_eq!(send(&mut client, "FENCE a").await, Ok(fence));
-    // Another token means another holder. It gets its fence after the script has ended, so the
-    // script cannot read this fence.
+    // A different lock value means a new holder. That holder's fencing token is assigned after the
+    // script has completed, so the script cannot read it.
     let script = Script::new("redis.call('set', 'a', 'u') return redis.call('fence', 'a')");
     let replaced: Result<Value, _> = script.invoke_async(&mut client).await;
     let error = replaced.expect_err("the new fence does not exist yet");
@@ -151,8 +152,8 @@ async fn script_can_read_the_fence_of_a_lock_that_it_extends() {
 async fn token_of_any_bytes_is_kept() {
     let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
-    // lockring stores a token that is not text as `hex:` and hexadecimal digits. It must not
-    // confuse this with a token that is the text `hex:00`.
+    // lockring stores a lock value that is not valid UTF-8 as `hex:` followed by hex characters. It
+    // must not confuse such a value with the literal string `hex:00`.
     for token in [&[0xff, 0, 13, 10, 200][..], b"hex:00", b""] {
         let mut set = redis::cmd("SET");
         set.arg("k").arg(token).arg("NX");
@@ -185,7 +186,7 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     )
     .await;
 
-    // Scripts do not have these functions and commands.
+    // These functions and commands are not available to scripts.
     fails("return os.time()", "global variable").await;
     fails("return io.open('/etc/passwd')", "global variable").await;
     fails("return string.find('a', 'a')", "nil").await;
@@ -195,7 +196,7 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     // This is not valid Lua.
     fails("return 1 +", "compiling").await;
 
-    // The lock gets its fence when the changes of the script are committed.
+    // The lock's fencing token is assigned only when the script's changes are committed.
     let set = "redis.call('set', 'a', 't') return redis.call('fence', 'a')";
     fails(set, "read its fencing token in a separate, later request").await;
 
@@ -209,13 +210,13 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
         fails(&format!("table.insert({table}, 'x')"), "readonly").await;
     }
 
-    // These functions do not exist. With them, a script could catch the error that ends it, or run
-    // without a time limit.
+    // These functions are not available, because they would let a script catch the error that
+    // aborts it, or run without a time limit.
     fails("pcall(function() end)", "global variable").await;
     fails("coroutine.wrap(function() end)()", "global variable").await;
     fails("return ('').rep('', 2147483647)", "nil").await;
 
-    // Many references to a text take little memory, until they are copied.
+    // Many references to one string use little memory until they are copied.
     let copies = "local t = 'x' for _ = 1, 7 do \
                   local list = {} for i = 1, 100 do list[i] = t end t = list end return t";
     fails(copies, "too large").await;
@@ -239,7 +240,8 @@ async fn scripts_are_limited_and_isolated_from_each_other() {
     assert_eq!(other.invoke_async(&mut client).await, Ok(3));
 }
 
-/// Regression test: the limit was CPU time, so a script could fail on a slow machine only.
+/// Regression test: scripts were limited by CPU time, so the same script could succeed on a fast
+/// host and fail on a slow one.
 #[tokio::test]
 async fn script_is_limited_by_its_steps_and_its_bytes() {
     let nodes = Nodes::one().await;
@@ -265,7 +267,8 @@ async fn script_is_limited_by_its_steps_and_its_bytes() {
     }
 }
 
-/// The scripts do as much as those of Redisson's fair lock, if all its waiters have gone.
+/// These scripts do as much work as Redisson's fair lock does when all of its waiters have
+/// disappeared.
 #[tokio::test]
 async fn release_can_clear_the_longest_queue_with_the_longest_name() {
     let nodes = Nodes::one().await;
@@ -301,7 +304,8 @@ async fn script_is_found_on_every_node() {
     for id in [2, 3] {
         let mut client = nodes.connect(id).await;
         let exists = format!("SCRIPT EXISTS {digest}");
-        // The node gives up if the other nodes take more than 500 ms to reply.
+        // Retry, because the node's lookup times out if the other nodes take more than 500 ms to
+        // reply.
         let known = Ok(Value::Array(vec![Value::Int(1)]));
         let is_known = async || (send(&mut client, &exists).await == known).then_some(());
         wait_for("the script", TIMEOUT, is_known).await.unwrap();
@@ -340,7 +344,8 @@ async fn script_cannot_crash_a_node() {
         assert!(error.contains(why), "{text}: {error}");
     };
 
-    // The first four have more than 2^31 elements after their bounds are converted to integers.
+    // Each numeric range contains at least 2^31 elements after its bounds are converted to
+    // integers.
     for (range, why) in [
         ("0, 2147483647", "too many results"),
         ("-2147483648, 2147483647", "too many results"),
@@ -383,7 +388,7 @@ async fn script_cannot_crash_a_node() {
 }
 
 /// Regression test: the first script overflowed the stack of a worker thread, which aborted the
-/// node, and the second one stopped it for minutes.
+/// node. The second script blocked the node for minutes.
 #[tokio::test]
 async fn compiler_cannot_stop_a_node() {
     let mut options = cluster_options(1);
@@ -391,7 +396,8 @@ async fn compiler_cannot_stop_a_node() {
     let nodes = Nodes::start(options).await;
     let mut client = nodes.connect(1).await;
     let sums = (0..9).fold("x".to_owned(), |x, _| format!("({x}{})", "+x".repeat(900)));
-    // Each function calls the one before it eight times. The first line asks to inline them all.
+    // Each function calls the previous function eight times. The first line tells the compiler to
+    // inline all calls.
     let mut calls = "--!optimize 2\nlocal function f0() end\n".to_owned();
     for nth in 1..=5 {
         let body = format!("f{}()", nth - 1).repeat(8);
@@ -404,7 +410,8 @@ async fn compiler_cannot_stop_a_node() {
     Script::new(&calls).load_async(&mut client).await.unwrap();
 }
 
-/// Regression test: the time was only checked at calls and loops, and these ran for seconds.
+/// Regression test: the time limit was checked only at calls and loops, so these scripts ran for
+/// seconds.
 #[tokio::test]
 async fn operators_on_long_texts_count_for_the_time_of_a_script() {
     let nodes = Nodes::one().await;
@@ -460,9 +467,9 @@ async fn script_that_fails_on_old_state_runs_again() {
     let mut client = nodes.connect(nodes.cluster.others(leader)[0]).await;
     let set = send(&mut client, "SET a t PX 600000").await;
     assert_eq!(set, Ok(Value::Okay));
-    // The state of a follower has the time of the last log entry, so there the lock still seems to
-    // have all its time left, and the script fails at first. The follower then gets the current
-    // time from the leader, and runs the script again.
+    // A follower's state contains only the time of the last log entry, so on the follower, the lock
+    // still appears to have its full TTL, and the script fails at first. The follower then fetches
+    // the current time from the leader, and runs the script again.
     sleep(Duration::from_secs(1)).await;
     let script = Script::new("assert(redis.call('pttl', 'a') < 599100) return 1");
     assert_eq!(script.invoke_async(&mut client).await, Ok(1));
@@ -479,8 +486,8 @@ async fn follower_does_not_extend_a_lock_by_old_time() {
     ] {
         let set = send(&mut client, "SET a t PX 60000").await;
         assert_eq!(set, Ok(Value::Okay));
-        // The follower's state has the time of the last log entry, so there the lock still seems
-        // to have 60 s left.
+        // A follower's state contains only the time of the last log entry. Until the next entry
+        // arrives, the lock therefore still appears to have 60 s left on the follower.
         sleep(Duration::from_secs(1)).await;
         let script = Script::new(text);
         let _: Value = script.key("a").invoke_async(&mut client).await.unwrap();

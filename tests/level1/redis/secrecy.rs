@@ -5,8 +5,8 @@ use jepsen_lite::wait_for;
 use super::commands::{connect_with, raw};
 use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
-/// Regression test: the cursor of `SCAN` spelled out their names, and a semaphore's channel had a
-/// message for each permit.
+/// Regression test: the `SCAN` cursor revealed the names of unreadable keys, and a semaphore's
+/// channel delivered one message per permit.
 #[tokio::test]
 async fn replies_do_not_depend_on_foreign_keys() {
     let rules = ["own/*", "secret", "redisson_sc:*"];
@@ -30,7 +30,7 @@ async fn replies_do_not_depend_on_foreign_keys() {
         .await
         .unwrap();
     assert_eq!(ask().await, before);
-    // All tokens may subscribe to the channels of Sentinel.
+    // Any access token may subscribe to the Sentinel channels, so clients may not publish to them.
     let error = send(&mut team, "PUBLISH sentinel secret/a").await;
     assert_eq!(error.unwrap_err().code(), Some("NOPERM"));
 }

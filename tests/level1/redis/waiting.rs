@@ -1,4 +1,4 @@
-//! Clients that wait for a message or an item, and those that look for the leader.
+//! Clients that wait for a message or a list item, and clients that look up the leader.
 
 use futures_util::StreamExt;
 use jepsen_lite::wait_for;
@@ -39,7 +39,7 @@ async fn message_reaches_subscribers_on_every_node() {
     let release = "redis.call('del', KEYS[1]) return redis.call('publish', 'free:' .. KEYS[1], 1)";
     let script = Script::new(release);
     let _: i64 = script.key("a").invoke_async(&mut client).await.unwrap();
-    // The script fails after the message, so nothing is published.
+    // The script fails after its `publish` call, so nothing is published.
     let failing = Script::new("redis.call('publish', 'free:a', 2) redis.call('none')");
     let failed: Result<Value, _> = failing.invoke_async(&mut client).await;
     assert!(failed.is_err());
@@ -52,7 +52,7 @@ async fn message_reaches_subscribers_on_every_node() {
     }
 }
 
-/// Regression test: these patterns were accepted, and then missed messages.
+/// Regression test: these patterns were accepted, but their subscribers missed messages.
 #[tokio::test]
 async fn pattern_gets_all_its_messages_or_is_refused() {
     let nodes = Nodes::one().await;
@@ -109,7 +109,7 @@ async fn client_waits_for_an_item_of_a_list() {
     }
 }
 
-/// The address of the server that a node names to clients.
+/// Returns the address of the master that a node reports to Sentinel clients.
 async fn named(nodes: &Nodes, id: u64) -> Vec<String> {
     let mut client = nodes.connect(id).await;
     let ask = redis::cmd("SENTINEL")
@@ -121,7 +121,7 @@ async fn named(nodes: &Nodes, id: u64) -> Vec<String> {
 #[tokio::test]
 async fn node_without_the_others_sends_its_clients_away() {
     let mut options = cluster_options(3);
-    // A node gives up after six times this interval.
+    // A node rejects requests after it has been without a quorum for six times this interval.
     options.election_ms = Some(1_500);
     let mut nodes = Nodes::start(options).await;
     let mut client = nodes.connect(3).await;
@@ -139,7 +139,7 @@ async fn node_without_the_others_sends_its_clients_away() {
         wait_for(expected, TIMEOUT, ping).await.unwrap();
     };
     answers("-CLUSTERDOWN").await;
-    // The connection that was open is closed.
+    // The node has closed the existing connection.
     assert!(send(&mut client, "GET a").await.is_err());
     for id in [1, 2] {
         nodes.cluster.resume(id).unwrap();
@@ -157,11 +157,11 @@ async fn all_nodes_name_the_leader() {
 
     for id in [1, 2, 3] {
         let port = nodes.port(leader).to_string();
-        // A node names itself until the leader has told it its Redis port.
+        // A node reports itself as the master until it has learned the leader's Redis port.
         let is_named = async || (named(&nodes, id).await == ["127.0.0.1", &port]).then_some(());
         wait_for("the leader", TIMEOUT, is_named).await.unwrap();
         let mut client = nodes.connect(id).await;
-        // A node that has just started does not know all others yet.
+        // A node that has just started does not know all other nodes yet.
         let others = async || match send(&mut client, "SENTINEL sentinels lockring").await {
             Ok(Value::Array(others)) if others.len() == 2 => Some(()),
             _ => None,
@@ -181,7 +181,7 @@ async fn all_nodes_name_the_leader() {
     );
 
     let new = nodes.port(nodes.cluster.leader_among(&others).await.unwrap());
-    // During the election, the node may have named another one.
+    // During the election, the node may have reported a different node as the master.
     while !text.ends_with(&format!(" 127.0.0.1 {new}")) {
         (_, text) = next(&mut watching).await;
     }
@@ -190,7 +190,7 @@ async fn all_nodes_name_the_leader() {
     }
 }
 
-/// Regression test: the subscription remained, even after its token was removed.
+/// Regression test: the subscription remained active, even after its access token was removed.
 #[tokio::test]
 async fn subscription_ends_when_the_client_shows_another_token() {
     let rights = r#"permissions = ["read", "lock"]"#;

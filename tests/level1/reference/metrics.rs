@@ -1,4 +1,4 @@
-//! The page about metrics, generated from the responses of a node and of a cache node.
+//! Generates the metrics reference page from the responses of a node and of a cache node.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Some metrics appear only after a snapshot has replaced a part of the log.
 const SNAPSHOTS: &str = "[snapshots]\nevery_entries = 10\n";
-/// How often a lock is acquired and released, with a log entry for each. This is enough for several
-/// snapshots.
+/// How many times a lock is acquired and released. Each operation writes a log entry, so this is
+/// enough for several snapshots.
 const LEASES: u32 = 100;
 
 /// The sections for the metrics of a node: a title, and the prefixes of the metric names that the

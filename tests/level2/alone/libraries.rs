@@ -1,5 +1,5 @@
-//! One unmodified lock library for each language: what works with it, and whether they exclude each
-//! other while leaders are killed.
+//! Tests one unmodified lock library per language: which features work, and whether mutual
+//! exclusion holds between the libraries while leaders are killed.
 
 use std::process::Stdio;
 

@@ -14,7 +14,7 @@ use tokio::process::Command;
 
 use crate::support::{cluster_options, one_node};
 
-/// Runs a script of this folder.
+/// Runs a script from this directory.
 async fn check(script: &str, arguments: &[&str]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let output = Command::from(isolated_command("node"))

@@ -1,7 +1,7 @@
 //! Sends the same requests to lockring and to a real Redis, and compares the replies.
 //!
-//! The requests avoid only what the Redis guide lists as different: a key keeps its kind of data, a
-//! transaction or a script does not fail after a change, and no request counts subscribers.
+//! The requests avoid only the differences that the Redis guide lists: a key never changes its data
+//! type, a transaction or a script never fails after a write, and no request counts subscribers.
 
 use std::process::Stdio;
 
@@ -17,8 +17,8 @@ use tokio::process::{Child, Command};
 use crate::support::redis::{Nodes, TIMEOUT, connect};
 use crate::support::{cluster_options, seed};
 
-/// Requests, in which `I` stands for an item, `N` for a number, and `K` for a key with a text. A
-/// comma separates requests that follow each other.
+/// Request templates, in which `I` stands for an item, `N` for a number, and `K` for a string key.
+/// Commas separate requests that are sent in sequence.
 const REQUESTS: &str = "\
     HSET h I N; HSET h I N I N; HSETNX h I N; HINCRBY h I N; HGET h I; HMGET h I I; HGETALL h;
     HKEYS h; HVALS h; HLEN h; HEXISTS h I; HDEL h I I; LPUSH l I I; RPUSH l I; LPOP l; RPOP l;
@@ -42,7 +42,7 @@ const REQUESTS: &str = "\
     EVAL return(redis.call('get',KEYS[1])) 1 K; EVAL_RO return(redis.call('get',KEYS[1])) 1 K;
     EVAL_RO return(redis.call('del',KEYS[1])) 1 K; EVAL return(redis.call('zrange','z',0,-1)) 0";
 
-/// Expressions that use the libraries of scripts.
+/// Expressions that use the Lua libraries that are available to scripts.
 const EXPRESSIONS: &str = r#"
     undefined
     redis.log(redis.LOG_WARNING, 'text')
@@ -93,7 +93,7 @@ impl Both {
         }
     }
 
-    /// The replies of lockring and of Redis. All errors count as equal.
+    /// Returns the replies of lockring and of Redis. All errors are treated as equal.
     async fn replies(&mut self, words: &[Vec<u8>]) -> Vec<Option<Value>> {
         let name = str::from_utf8(&words[0]).unwrap();
         let mut replies = Vec::new();

@@ -1,4 +1,4 @@
-//! A lock of redis-py is the same lock for HTTP clients.
+//! A lock that redis-py holds also excludes HTTP clients.
 
 use std::process::Stdio;
 
@@ -10,7 +10,7 @@ use tokio::process::Command;
 use crate::support::calls::Caller;
 use crate::support::redis::Nodes;
 
-/// Holds a lock with redis-py until its input ends.
+/// Holds a lock with redis-py until its standard input is closed.
 const HOLDER: &str = "
 import redis, sys
 lock = redis.Redis(port=int(sys.argv[1])).lock('shared', timeout=60)

@@ -1,4 +1,4 @@
-//! How long clients wait after a fault, or beside much other work.
+//! Client latency after a fault, or while the cluster is under other heavy load.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::support::failover::{kill_leader_under_load, pause_leader};
 use crate::support::storm::{TTL, hold_all};
 use crate::support::{lockring_command, three_nodes_with_fast_elections};
 
-/// The longest allowed time without a grant after the leader was killed. Usually, it is less than a
-/// second. It must be less than the 5 s after which a node gives up a request.
+/// The longest allowed time without a grant after the leader was killed. The gap is usually less
+/// than a second, and must be less than the node's request timeout of 5 s.
 const SERVES_AGAIN_WITHIN: Duration = Duration::from_millis(4_500);
-/// Less than the 5 s after which a node gives up a request.
+/// Less than the node's request timeout of 5 s.
 const WRITES_AGAIN_WITHIN: Duration = Duration::from_secs(4);
 /// How many times slower the requests of other clients may become, in a debug build.
 const SLOWER: f64 = 20.0;
@@ -35,21 +35,21 @@ async fn latency_is_short_after_the_leader_was_paused() {
     assert!(first < WRITES_AGAIN_WITHIN, "{first:?}");
 }
 
-/// A stream costs CPU time for each second, not only for each event. So on a busy machine, its
-/// share of the time for an operation is higher.
+/// A stream uses CPU time per second as well as per event. On a loaded host, fewer operations
+/// complete per second, so the streams add more to the cost of each operation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn latency_of_other_clients_hardly_depends_on_streams() {
     let cluster = three_nodes_with_fast_elections().await;
     let leader = cluster.leader().await.unwrap();
     let without_streams = cost(&cluster, leader).await;
-    // With streams of all events, each operation may cost up to 4 times as much. Streams that do
-    // not deliver any event must cost much less.
+    // With streams that deliver all events, each operation may cost up to 4 times as much. Streams
+    // that deliver no events must cost much less.
     for (query, factor, delivering) in [("", 4.0, STREAMS), ("?prefix=no-such-lock", 1.6, 0)] {
         let mut streams = Streams::open(&cluster, leader, query).await;
         let limit = without_streams * factor;
         let mut with_streams = cost(&cluster, leader).await;
         for _ in 0..10 {
-            // Other processes can slow down the processor, so a high value is measured again.
+            // Other processes can slow down the CPU, so repeat the measurement if it is too high.
             if with_streams >= limit {
                 with_streams = cost(&cluster, leader).await;
             }
@@ -63,7 +63,7 @@ async fn latency_of_other_clients_hardly_depends_on_streams() {
     }
 }
 
-/// The processor time of the leader for 1000 operations of `lockring bench`, in seconds.
+/// Returns the leader's CPU time per 1,000 operations of `lockring bench`, in seconds.
 async fn cost(cluster: &Cluster, leader: u64) -> f64 {
     let pid = cluster.pid(leader).unwrap();
     let options = format!("--workload distinct --workers 16 --seconds 3 --pids {pid}");
@@ -89,7 +89,8 @@ async fn latency(cluster: &Cluster, time: Duration) -> f64 {
     bench(cluster, &options).await["p99_ms"].as_f64().unwrap()
 }
 
-/// A node that is slower than its TTL, or than the others by 10 s, rightly loses its values.
+/// This test depends on latency: a cache node is expected to lose its values if it is delayed for
+/// longer than its TTL, or if it rejoins more than 10 s after the first node that rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn latency_of_the_return_lets_all_nodes_keep_their_values() {
     outlast_a_silent_cluster(&["a", "b", "c"]).await;

@@ -1,4 +1,4 @@
-//! How long lock libraries for Redis are without a lock.
+//! How long Redis lock libraries are unable to acquire locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,7 +47,7 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let mut held = async || -> BTreeSet<String> {
         let mut keys = redis::cmd("KEYS");
         let all: Vec<String> = keys.arg("*own*").query_async(&mut client).await.unwrap();
-        // These remind Redisson of its releases.
+        // These keys are not locks, but markers with which Redisson records its releases.
         let locks = all.into_iter().filter(|key| !key.contains("unlock_latch"));
         locks.collect()
     };
@@ -59,13 +59,14 @@ async fn latency_of_a_rolling_restart_is_short_and_no_lock_is_stranded() {
     let gaps = longest_gaps(&holds);
     println!("longest times without a lock: {gaps:?}");
     for (library, gap) in gaps {
-        // One second, and the library's pause: Redisson can wait for its timeout of 3 s.
+        // Allow one second plus the library's own delay. Redisson can wait for its 3 s timeout.
         let ms_max = if library == "redisson" { 4_200 } else { 1_200 };
         assert!(gap.as_millis() < ms_max, "{library}");
     }
 }
 
-/// Regression test: redis-py tried only the dead node, which the other tests soon start again.
+/// Regression test: redis-py kept retrying only the dead node. The other tests do not detect this,
+/// because they restart that node quickly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn latency_after_the_death_of_the_leader_is_short() {
     let is_tested = |it: &&Library| it.is_usual && it.client != "phpredis";
@@ -91,13 +92,14 @@ async fn latency_of_redisson_lets_its_watchdog_keep_all_locks() {
         let status = redisson(&nodes, scenario).status().await;
         assert!(status.unwrap().success(), "{scenario}");
     }
-    // Only a figure for docs/guides/redis.md: behind a load balancer, the defaults can lose locks.
+    // This run only prints its result, because Redisson's default settings can lose locks behind a
+    // load balancer. See docs/guides/redis-libraries.md.
     let nodes = Nodes::optimized(DELAY).await;
     println!("{:?}", redisson(&nodes, "watchdog-defaults").status().await);
 }
 
-/// The longest time without a lock for the clients that are alone with theirs, by library. Each
-/// lock has another name, so a lock whose release failed does not matter.
+/// Returns each library's longest gap between holds of uncontended locks. Each of these locks has a
+/// different name, so a failed release does not affect the result.
 fn longest_gaps(holds: &[Hold]) -> BTreeMap<&str, Duration> {
     let mut alone: Vec<&Hold> = holds.iter().filter(|hold| hold.is_alone()).collect();
     alone.sort_by_key(|hold| (&hold.library, hold.from));
@@ -112,13 +114,13 @@ fn longest_gaps(holds: &[Hold]) -> BTreeMap<&str, Duration> {
     gaps
 }
 
-/// How long a client that is alone with its lock may be without one: until there is a new leader,
-/// and the library has found it.
+/// The longest allowed gap between holds of uncontended locks. It covers the election of a new
+/// leader, and the time that the library needs to find that leader.
 fn gap_max(library: &str) -> Duration {
     Duration::from_secs(match library {
-        // It waits up to 3 s for an answer that is lost.
+        // Redisson waits up to 3 s for a reply that was lost.
         "redisson" => 6,
-        // It does not know the other nodes, and waits until its own is back.
+        // This library knows only one node, and waits until that node has restarted.
         "simple-redis-mutex" => 6,
         _ => 3,
     })

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::settled;
 use crate::support::lockring_command;
 
-/// A cluster of three nodes with three cache nodes. It is stopped on drop.
+/// A three-node cluster with three cache nodes. Dropping this value stops the cluster.
 pub(crate) struct Dev {
     process: Child,
     /// The line that `lockring dev --json` prints when all nodes are ready.
@@ -18,12 +18,14 @@ pub(crate) struct Dev {
 }
 
 impl Dev {
-    /// Starts the cluster, with sessions that do not expire on a slow machine.
+    /// Starts the cluster with a TTL that is long enough that no cache node's session expires on a
+    /// loaded host.
     pub(crate) fn start() -> Self {
         let mut process = lockring_command()
             .env("LOCKRING_CACHE_TTL", "1h")
             .env("LOCKRING_WORKERS", "1")
-            // The user's shell can have this for another cluster.
+            // The user's shell may set this variable for a different cluster, so `dev` must ignore
+            // it.
             .env("LOCKRING_CACERT", "/nonexistent/ca.pem")
             .args(["dev", "--cache", "3", "--ephemeral", "--json"])
             .args(["--base-port", "0"])
@@ -37,8 +39,8 @@ impl Dev {
         Self { process, ready }
     }
 
-    /// Starts the cluster, and waits until no slots are moving. On a slow machine, a command can
-    /// fail while its slot moves.
+    /// Starts the cluster, and waits until no slots are migrating. On a loaded host, a command can
+    /// fail while its slot is migrating.
     pub(crate) async fn settled() -> Self {
         let dev = Self::start();
         let api = Api::new(dev.ready["nodes"][0]["api"].as_str().unwrap());
@@ -58,7 +60,7 @@ impl Dev {
 impl Drop for Dev {
     fn drop(&mut self) {
         let pid = Pid::from_child(&self.process);
-        // The process may have ended already.
+        // The process may have exited already.
         let _ = kill_process(pid, Signal::TERM);
         let _ = self.process.wait();
     }

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use super::{lockring_command, one_node};
 
-/// Tests fail if nothing has progressed for this long.
+/// How long a test waits without progress before it fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running cache node. It is killed on drop.
@@ -28,12 +28,12 @@ pub(crate) struct CacheNode {
     pub(crate) address: String,
 }
 
-/// The command that starts a cache node at any free port.
+/// Returns the command that starts a cache node on any free port.
 pub(crate) fn command(cluster: &Cluster, member: &str) -> Command {
     command_at(cluster, member, "127.0.0.1:0")
 }
 
-/// The command that starts a cache node at this address.
+/// Returns the command that starts a cache node on `address`.
 pub(crate) fn command_at(cluster: &Cluster, member: &str, address: &str) -> Command {
     let mut command = lockring_command();
     let endpoints = cluster.endpoints().join(",");
@@ -43,8 +43,9 @@ pub(crate) fn command_at(cluster: &Cluster, member: &str, address: &str) -> Comm
 }
 
 impl CacheNode {
-    /// Starts a cache node and waits for its ready line. Its session does not expire on a slow
-    /// machine, unless `more` has another `--ttl`.
+    /// Starts a cache node with the additional arguments `more`, and waits for its ready line.
+    /// Unless `more` contains `--ttl`, the TTL is long enough that the session does not expire on a
+    /// loaded host.
     pub(crate) fn start(cluster: &Cluster, dir: &Path, member: &str, more: &[&str]) -> Self {
         let log = std::fs::File::options()
             .create(true)
@@ -79,12 +80,13 @@ impl CacheNode {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
-    /// `None` while it runs.
+    /// Returns the exit status, or `None` if the process is still running.
     pub(crate) fn status(&mut self) -> Option<ExitStatus> {
         self.process.try_wait().unwrap()
     }
 
-    /// Waits until the node has handed over its slots, and checks that it has exited with success.
+    /// Waits until the node has handed off its slots and exited, and checks that it exited
+    /// successfully.
     pub(crate) async fn drained(&mut self, cluster: &Cluster) {
         let status = self.ended(cluster).await;
         assert!(status.success(), "{}: {status}", self.member);
@@ -104,19 +106,19 @@ impl CacheNode {
 
 impl Drop for CacheNode {
     fn drop(&mut self) {
-        // The process may have ended already. SIGKILL also ends a paused process.
+        // The process may have exited already. SIGKILL also kills a paused process.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// The members and the table of the ring.
+/// Returns the ring's members and slot table.
 pub(crate) async fn ring(api: &Api) -> Option<Value> {
     let ring = api.get("/v1/rings/cache").await;
     ring.ok()?.expect(200).ok()
 }
 
-/// Waits until exactly these members are on the ring, and no slots are moving.
+/// Waits until the ring consists of exactly these members, and no slots are migrating.
 pub(crate) async fn settled(api: &Api, members: &[&str]) {
     let look = async || {
         let ring = ring(api).await?;
@@ -168,8 +170,8 @@ impl Setup {
         nodes
     }
 
-    /// Starts the node `large`, and then `small` with a ninth of the slots. This is much faster
-    /// than an even split, and most keys of `small`'s clients are forwarded.
+    /// Starts the node `large`, and then the node `small` with a ninth of the slots. This is much
+    /// faster than an even split, and `small` has to forward most of its clients' keys.
     pub(crate) async fn start_small_and_large(&self) -> [CacheNode; 2] {
         let large = self.start_one("large", &["--weight", "8"]);
         let small = self.start_one("small", &[]);

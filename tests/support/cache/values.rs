@@ -1,4 +1,4 @@
-//! Values that a test writes to the cache, to see whether they stay.
+//! Values that a test writes to the cache to check that the cache retains them.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::{Setup, TIMEOUT, connect};
 
-/// Values that are written once, and read at the end.
+/// The number of values. They are written once, and read back at the end of a test.
 pub(crate) const VALUES: usize = 12_000;
 
 pub(crate) async fn write_all(connection: &mut MultiplexedConnection) {
@@ -17,14 +17,14 @@ pub(crate) async fn write_all(connection: &mut MultiplexedConnection) {
         for nth in nth..nth + 500 {
             pipeline.set(format!("value:{nth}"), nth).ignore();
         }
-        // On a busy machine, a node can take too long.
+        // On a loaded host, a write can time out.
         while let Err(error) = pipeline.exec_async(connection).await {
             println!("{error}");
         }
     }
 }
 
-/// Reads the values. Returns how many are there.
+/// Reads all values, and returns how many were found.
 pub(crate) async fn read_all(connection: &mut MultiplexedConnection) -> usize {
     let keys: Vec<_> = (0..VALUES).map(|nth| format!("value:{nth}")).collect();
     let values: Vec<Option<usize>> = connection.mget(&keys).await.unwrap();
@@ -36,7 +36,8 @@ pub(crate) async fn read_all(connection: &mut MultiplexedConnection) -> usize {
     found.count()
 }
 
-/// The cache nodes lose their sessions, or cannot renew them in time.
+/// Checks that the cached values survive an outage of the lock cluster. During the outage, the
+/// cache nodes lose their sessions, or cannot renew them before the TTL expires.
 pub(crate) async fn outlast_a_silent_cluster(members: &[&str]) {
     let mut setup = Setup::new().await;
     let nodes = setup.start(members, &["--ttl", "5s"]).await;
@@ -64,7 +65,7 @@ pub(crate) async fn outlast_a_silent_cluster(members: &[&str]) {
             break;
         }
         assert!(begun.elapsed() < TIMEOUT, "only {left} values are left");
-        // Reading all values is much work for a build that is not optimized.
+        // Reading all values is expensive in a debug build.
         sleep(Duration::from_secs(1)).await;
     }
 }

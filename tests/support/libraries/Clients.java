@@ -21,9 +21,10 @@ import org.springframework.integration.redis.util.RedisLockRegistry;
 import org.springframework.integration.redis.util.RedisLockRegistry.RedisLockType;
 
 /**
- * Uses locks with a Java library; see {@code tests/support/libraries/mod.rs}.
+ * Exercises a Java lock library; see {@code tests/support/libraries/mod.rs}.
  *
- * <p>Arguments: library, contenders (0 checks the features), ports of one node or all.
+ * <p>Arguments: the library, the number of contenders (0 checks the features), and the ports of one
+ * node or of all nodes.
  */
 public class Clients {
   static final boolean IS_ALONE = System.getenv("ALONE") != null;
@@ -45,13 +46,16 @@ public class Clients {
   }
 
   interface Library {
-    /** Returns what releases the lock, or null if it was not free. */
+    /** Returns a function that releases the lock, or null if the lock was not acquired. */
     Runnable take(String name) throws Exception;
 
     void check() throws Exception;
   }
 
-  /** Takes its own lock, or one that others want, and prints when it held it for certain. */
+  /**
+   * Repeatedly acquires a private or a contended lock, and prints each interval during which it
+   * definitely held the lock.
+   */
   static void contend(Library library, String label, String own) {
     var random = ThreadLocalRandom.current();
     for (int turn = 0; ; turn++) {
@@ -90,7 +94,7 @@ public class Clients {
     throw new AssertionError(lock + " was granted");
   }
 
-  /** Whether another thread gets the lock only after its release. */
+  /** Returns whether another thread can acquire the lock only after it has been released. */
   static boolean excludes(Lock lock) throws Exception {
     lock.lock();
     var other = Executors.newSingleThreadExecutor();
@@ -201,7 +205,7 @@ public class Clients {
     waiting.setRedisLockType(RedisLockType.PUB_SUB_LOCK);
     return new Library() {
       public Runnable take(String name) throws Exception {
-        // The registry puts its own name and a colon before that of the lock.
+        // The registry prefixes the lock name with its own name and a colon.
         int colon = name.indexOf(':');
         var registry = new RedisLockRegistry(connections, name.substring(0, colon), TTL_MS);
         Lock lock = registry.obtain(name.substring(colon + 1));

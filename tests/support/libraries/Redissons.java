@@ -18,7 +18,7 @@ import org.redisson.config.Config;
 /**
  * Runs scenarios with Redisson; see {@code tests/support/libraries/mod.rs}.
  *
- * <p>Arguments: a scenario, ports of all nodes.
+ * <p>Arguments: the scenario, and the ports of all nodes.
  */
 public class Redissons {
   static final ExecutorService THREADS = Executors.newCachedThreadPool();
@@ -33,7 +33,7 @@ public class Redissons {
         case "waiters" -> waiters(atLeader(new Config(), "redis"));
         case "tls" -> tls("worker");
         case "watchdog-sentinel" -> watchdog(port -> atLeader(new Config(), "redis"));
-        // With the settings for a load balancer in docs/guides/redis-libraries.md.
+        // Uses the settings that docs/guides/redis-libraries.md gives for a load balancer.
         case "watchdog-balanced" -> watchdog(port -> at(port, 1, 10_000));
         case "watchdog-defaults" -> watchdog(port -> at(port, 100, 3_000));
         default -> throw new IllegalArgumentException(words[0]);
@@ -76,14 +76,15 @@ public class Redissons {
     lock.unlock();
   }
 
-  /** Plain and fair locks in turn. */
+  /** Alternates between plain and fair locks. */
   static RLock lock(RedissonClient client, String prefix, int nth) {
     return nth % 2 == 0 ? client.getLock(prefix + nth) : client.getFairLock(prefix + nth);
   }
 
   /**
-   * A client for each node holds 100 locks for two minutes. Meanwhile, all compete for other locks
-   * at half of their peak rate. The watchdog renews those, too, if they are held at that moment.
+   * One client per node holds 100 locks for two minutes. Meanwhile, all clients compete for other
+   * locks at half of their peak rate. The watchdog also renews any contended lock that is held at
+   * the time of a renewal.
    */
   static void watchdog(Function<String, RedissonClient> connect) throws Exception {
     List<RLock> held = new ArrayList<>();
@@ -117,16 +118,16 @@ public class Redissons {
       Thread.sleep(10);
     }
 
-    // A renewal is due when 20 s are left.
+    // A renewal is due when 20 s of the TTL remain.
     System.out.printf("%d of %d pairs a second; the latest renewal was %d ms late%n",
         pairs.get() / 120, peak, 20_000 - leastMs);
 
-    // These fail for a lock that was lost.
+    // Unlocking throws an exception if the lock was lost.
     held.forEach(RLock::unlock);
     for (var thread : RUNNING) if (thread.isDone()) thread.get();
   }
 
-  /** Holds a fair lock with 500 waiters for longer than it would live without the watchdog. */
+  /** Holds a fair lock with 500 waiters for longer than its TTL, so the watchdog must renew it. */
   static void queue(RedissonClient client) throws Exception {
     RLock fair = client.getFairLock("fair"), named = client.getLock("n".repeat(1000));
     fair.lock();
@@ -150,7 +151,10 @@ public class Redissons {
     for (int nth = 0; nth < 500; nth++) check(order.get(nth) == nth, "the order of the queue");
   }
 
-  /** Waits for three permits and a latch. Another latch was open before, and must stay closed. */
+  /**
+   * Waits for three permits and a latch. A second latch was opened and reset earlier, and must
+   * remain closed.
+   */
   static void waiters(RedissonClient client) throws Exception {
     var semaphore = client.getSemaphore("permits");
     var opens = client.getCountDownLatch("opens");

@@ -1,4 +1,4 @@
-//! Runs unmodified lock libraries for Redis, with the programs in this folder.
+//! Runs unmodified Redis lock libraries, using the test clients in this directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -16,26 +16,27 @@ use super::redis::{Nodes, TIMEOUT};
 
 pub(crate) const PAGE: &str = "docs/guides/redis-libraries.md";
 
-/// The delay between the nodes. It lets clients at the leader win against those at a follower.
+/// The one-way latency between the nodes. It lets clients on the leader win races against clients
+/// on a follower.
 pub(crate) const DELAY: Duration = Duration::from_millis(1);
 
-/// How clients find their node.
+/// How clients choose a node.
 #[derive(Clone, Copy)]
 pub(crate) enum Route {
-    /// With the documented settings, which lead to the leader.
+    /// Clients use the documented Sentinel settings, and therefore connect to the leader.
     Sentinel,
-    /// Each program has the address of one node, as if a load balancer had chosen it.
+    /// Each client process is given the address of one node, as if a load balancer had chosen it.
     Spread,
 }
 
 /// A library, and how the tests use it.
 pub(crate) struct Library {
     pub(crate) name: &'static str,
-    /// How the file that installs it calls it.
+    /// The string that identifies the library in [`PACKAGES`].
     package: &'static str,
-    /// The client that connects to the nodes.
+    /// The Redis client that the library uses to connect to the nodes.
     pub(crate) client: &'static str,
-    /// Whether each run of the tests uses it: one for each language.
+    /// Whether the library belongs to the subset that most tests use: one library per language.
     pub(crate) is_usual: bool,
 }
 
@@ -78,7 +79,8 @@ pub(crate) static LIBRARIES: [Library; 12] = [
     library("symfony/lock", "symfony-lock", "phpredis", true),
 ];
 
-/// The files that install the libraries, and Debian's version of the last one.
+/// The manifests that specify the libraries' versions. The last entry is the version of Symfony
+/// Lock that Debian provides.
 const PACKAGES: [&str; 5] = [
     include_str!("../../tools/pom.xml"),
     include_str!("go/go.mod"),
@@ -96,9 +98,11 @@ impl Library {
         &text[..end.unwrap_or(text.len())]
     }
 
-    /// The program for this library. With 0 contenders, it checks the features and prints those
-    /// that work. Otherwise, it prints the holds of its contenders until it is killed. It
-    /// connects to the node `at`, or else uses all nodes as Sentinels.
+    /// Returns the command that runs the test client for this library.
+    ///
+    /// With 0 contenders, the client checks the library's features and prints those that work.
+    /// Otherwise, it prints the holds of its contenders until it is killed. The client connects to
+    /// the node `at`, or uses all nodes as Sentinels if `at` is `None`.
     fn command(&self, nodes: &Nodes, at: Option<u64>, contenders: usize) -> Command {
         let ids = nodes
             .cluster
@@ -131,7 +135,7 @@ impl Library {
         command
     }
 
-    /// The row of the table, with all features that work.
+    /// Returns this library's row of the table in [`PAGE`], which lists the features that work.
     pub(crate) async fn row(&self, nodes: &Nodes, at: Option<u64>) -> String {
         let output = self.command(nodes, at, 0).output().await;
         let output =
@@ -150,9 +154,11 @@ impl Library {
     }
 }
 
-/// A period in which a client certainly held a lock. It begins with the response to the request for
-/// the lock. It ends before the release is sent, and before the lock can expire. The times are
-/// nanoseconds of the system's monotonic clock.
+/// An interval during which a client definitely held a lock.
+///
+/// The interval starts when the response to the acquire arrives. It ends before the release is
+/// sent, and before the lock can expire. The times are in nanoseconds on the system's monotonic
+/// clock.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Hold {
     lock: String,
@@ -172,7 +178,7 @@ impl Hold {
         }
     }
 
-    /// Whether only this client wants the lock.
+    /// Whether the lock is private to this client, and therefore uncontended.
     pub(crate) fn is_alone(&self) -> bool {
         self.lock.contains("own")
     }
@@ -181,7 +187,7 @@ impl Hold {
 /// Finds two holds of one lock that overlap in time, if there are any. Sorts the holds.
 pub(crate) fn overlap(holds: &mut [Hold]) -> Option<[Hold; 2]> {
     holds.sort();
-    // If any two holds overlap, two neighbours overlap.
+    // If any two holds overlap, then two adjacent holds overlap.
     let mut pairs = holds.windows(2);
     let pair = pairs.find(|pair| pair[0].lock == pair[1].lock && pair[1].from < pair[0].to)?;
     Some([pair[0].clone(), pair[1].clone()])
@@ -195,7 +201,8 @@ pub(crate) struct Contest {
 }
 
 impl Contest {
-    /// If the contenders `are_alone`, each has its own locks, which live for an hour.
+    /// Starts the libraries' test clients. If `are_alone` is `true`, each contender uses only
+    /// private locks, with a TTL of one hour.
     pub(crate) fn start(
         nodes: &Nodes,
         route: Route,
@@ -226,7 +233,8 @@ impl Contest {
         }
     }
 
-    /// Waits until each library has a hold of this kind, not counting the first `after` holds.
+    /// Waits until each library has reported a hold that matches `is_wanted`, ignoring the first
+    /// `after` holds.
     pub(crate) async fn next_holds(&mut self, is_wanted: impl Fn(&Hold) -> bool, after: usize) {
         let look = async || {
             assert!(self.programs.try_join_next().is_none());
@@ -244,8 +252,8 @@ impl Contest {
     }
 }
 
-/// Runs the libraries against each other while leaders are killed, and checks that they exclude
-/// each other. Returns their holds.
+/// Lets the libraries compete for locks while leaders are killed, and checks mutual exclusion.
+/// Returns the libraries' holds.
 pub(crate) async fn contend(
     route: Route,
     libraries: &[&'static Library],
@@ -275,7 +283,7 @@ pub(crate) async fn contend(
     holds
 }
 
-/// The program for a scenario of `Redissons.java`. It runs in the directory of the cluster.
+/// Returns the command that runs a scenario of `Redissons.java` in the cluster's directory.
 pub(crate) fn redisson(nodes: &Nodes, scenario: &str) -> Command {
     let mut command = Command::from(isolated_command("java"));
     let root = env!("CARGO_MANIFEST_DIR");

@@ -1,6 +1,7 @@
-// Uses locks with a Node.js library; see `tests/support/libraries/mod.rs`.
+// Exercises a Node.js lock library; see `tests/support/libraries/mod.rs`.
 //
-// Arguments: library, contenders (0 checks the features), ports of one node or all.
+// Arguments: the library, the number of contenders (0 checks the features), and the ports of one
+// node or of all nodes.
 const assert = require('node:assert')
 const tools = `${process.cwd()}/target/tools/node_modules`
 
@@ -24,7 +25,7 @@ function ioredis() {
   return client
 }
 
-/** Each library takes a lock, and returns the function that releases it. */
+/** Each library acquires a lock, and returns the function that releases it. */
 const libraries = {
   async redlock() {
     const { default: Redlock } = require(`${tools}/redlock`)
@@ -49,7 +50,7 @@ const libraries = {
   async 'simple-redis-mutex'() {
     const { createClient } = require(`${tools}/redis`)
     const { lock } = require(`${tools}/simple-redis-mutex`)
-    // This library cannot use Sentinel, so it stays at one node.
+    // This library does not support Sentinel, so it always uses the same node.
     const client = createClient({ socket: nodes[0] })
     client.on('error', () => {})
     await client.connect()
@@ -59,14 +60,17 @@ const libraries = {
   },
 }
 
-/** The locks that others want, too. The last library adds a prefix of its own to each name. */
+/** The names of the contended locks. The last library adds its own prefix to each name. */
 const libraryNames = {
   redlock: ['mutex:lock', 'lock:lock'],
   'redis-semaphore': ['mutex:lock'],
   'simple-redis-mutex': ['simple-redis-mutex'],
 }
 
-/** Takes its own lock, or one that others want, and prints when it held it for certain. */
+/**
+ * Repeatedly acquires a private or a contended lock, and prints each interval during which it
+ * definitely held the lock.
+ */
 async function contend(take, own) {
   for (let turn = 0; ; turn++) {
     const names = libraryNames[library]

@@ -1,8 +1,9 @@
 <?php
-// Uses locks with Symfony Lock; see `tests/support/libraries/mod.rs`.
+// Exercises Symfony Lock; see `tests/support/libraries/mod.rs`.
 //
-// Arguments: library, contenders (0 checks the features), ports of one node or all. PHP has no
-// threads, so there is one contender, which takes its own lock and those that others want in turn.
+// Arguments: the library, the number of contenders (0 checks the features), and the ports of one
+// node or of all nodes. PHP has no threads, so there is only one contender, which alternates
+// between private and contended locks.
 
 use Symfony\Component\Lock\LockFactory;
 use Symfony\Component\Lock\Store\RedisStore;
@@ -12,7 +13,7 @@ require 'Symfony/Component/Lock/autoload.php';
 [$isCheck, $ports] = ['0' === $argv[2], array_slice($argv, 3)];
 define('TTL', $isCheck ? 3600 : 5);
 
-/** Connects to the server that the nodes name. */
+/** Connects to the master that the nodes report through Sentinel, or directly to a single node. */
 function connect(array $ports): LockFactory
 {
     foreach ($ports as $port) {

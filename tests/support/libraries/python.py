@@ -70,7 +70,7 @@ if library == "portalocker":
 
 take, names = {
     "redis-py": (redis_py, ["mutex:lock", "lock:lock"]),
-    # These put `lock:` before the names.
+    # These libraries prefix lock names with `lock:`.
     "python-redis-lock": (python_redis_lock, ["lock:lock"]),
     "walrus": (walrus_lock, ["lock:lock"]),
 }[library]

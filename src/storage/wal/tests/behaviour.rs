@@ -279,7 +279,7 @@ fn spare_segment_replaces_an_unfilled_one() {
     append(&wal, 0..1).unwrap();
     assert_eq!(lengths().len(), 1);
 
-    // The segment is now so long that the writer requests a spare one.
+    // The segment is now long enough that the writer requests a spare segment.
     append(&wal, 1..10_000).unwrap();
     let mut next = 10_000;
     while lengths().len() == 1 {

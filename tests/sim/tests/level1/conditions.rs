@@ -1,5 +1,5 @@
-//! A cluster with the default settings works on any disk and at any distance, and is nearly as fast
-//! as these allow. All times are virtual.
+//! A cluster with the default settings works at any disk latency and network latency, and is nearly
+//! as fast as these latencies allow. All times are virtual.
 
 use std::sync::atomic::Ordering;
 
@@ -83,7 +83,8 @@ const LOSSES: [fn(&mut World, usize); 4] = [
     },
 ];
 
-/// Regression test: with syncs or round trips of 160 ms, every election was replaced by the next.
+/// Regression test: with an fsync latency or round-trip time of 160 ms, every election was
+/// superseded by the next one before it could complete.
 #[test]
 fn leader_is_replaced_under_all_conditions() {
     let all = vec![(0, 0), (0, 160), (0, 500), (160, 0), (300, 0), (300, 500)];
@@ -92,7 +93,8 @@ fn leader_is_replaced_under_all_conditions() {
             let what = format!("round trip {round_trip_ms} ms, sync {sync_ms} ms, loss {seed}");
             let mut world = cluster(seed, 3 + seed % 2 * 2, conditions(round_trip_ms, 0));
             world.run_coarsely_for(3_000);
-            // The disks become slow without a warning: nothing is written before the loss.
+            // The disks become slow without the nodes detecting it, because nothing is written
+            // before the leader is lost.
             world.set_conditions(conditions(round_trip_ms, sync_ms));
             let leader = world.leader().unwrap();
             let before = term(&world);
@@ -134,10 +136,11 @@ fn pause_of_all_nodes_causes_no_election() {
     assert_eq!(term(&world), before);
 }
 
-/// Regression test: only two entries were in flight, and further commands waited for them.
+/// Regression test: only two entries could be in flight, and subsequent commands had to wait for
+/// them.
 #[test]
 fn command_does_not_wait_for_earlier_ones() {
-    // With one sync at a time, a command waits for half of another on average.
+    // Only one fsync runs at a time, so on average, a command waits for half of the previous fsync.
     for (round_trip_ms, sync_ms, percent_max) in [(80, 0, 105), (0, 50, 160)] {
         let mut world = cluster(1, 3, conditions(round_trip_ms, sync_ms));
         world.run_coarsely_for(3_000);
@@ -197,7 +200,7 @@ fn leadership_returns_to_the_preferred_node_but_later_each_time() {
     }
 }
 
-/// Lets the disk of a node hang.
+/// Stalls a node's disk.
 fn hang(world: &World, at: usize) {
     (world.nodes[at].sync_ms).store(HANGS, Ordering::Relaxed);
 }
@@ -207,7 +210,7 @@ fn hang(world: &World, at: usize) {
 fn preferred_node_that_cannot_lead_causes_no_election() {
     let faults: [fn(&World); 3] = [
         |world| (world.nodes[4].sync_ms).store(400, Ordering::Relaxed),
-        // Nothing is written meanwhile, so nobody knows.
+        // Nothing is written in the meantime, so no node detects the stall.
         |world| hang(world, 4),
         |world| (world.net).cut_only(links_where(&[2, 3, 4, 5], |one, other| one.max(other) == 5)),
     ];
@@ -224,7 +227,8 @@ fn preferred_node_that_cannot_lead_causes_no_election() {
     }
 }
 
-/// Regression test: the leader kept its role, because it saw no majority without itself.
+/// Regression test: the leader did not step down, because it could not see a majority that did not
+/// include itself.
 #[test]
 fn leader_with_a_hung_disk_and_a_cut_link_is_replaced() {
     let mut world = cluster(1, 3, Conditions::default());
@@ -238,7 +242,7 @@ fn leader_with_a_hung_disk_and_a_cut_link_is_replaced() {
 /// A `stall_ms_max` that is shorter than the default, so that there is less time to simulate.
 const STALL_MS_MAX: u64 = 3_000;
 
-/// An idle cluster in which `nodes[0]` is the leader, and the disk of `nodes[2]` hangs.
+/// An idle cluster in which `nodes[0]` is the leader, and the disk of `nodes[2]` is stalled.
 fn cluster_with_a_hung_follower(nodes: u64) -> World {
     let settings = RaftSettings {
         stall_ms_max: STALL_MS_MAX,
@@ -251,8 +255,8 @@ fn cluster_with_a_hung_follower(nodes: u64) -> World {
     world
 }
 
-/// Regression test: a follower that waited for its vote to be persisted learned of no more commits
-/// through Raft, so it kept running with a hung disk.
+/// Regression test: a follower that was waiting for its vote to be persisted no longer learned of
+/// commits through Raft, so it kept running with a stalled disk.
 #[test]
 fn follower_whose_disk_hangs_during_an_election_stops() {
     let mut world = cluster_with_a_hung_follower(5);
@@ -283,8 +287,8 @@ fn follower_whose_disk_hangs_keeps_running_if_the_others_cannot_commit() {
     assert_eq!(world.violations, [""; 0]);
 }
 
-/// Regression test: when the timeout margin grew, a former leader waited for the election that it
-/// had won.
+/// Regression test: when the timeout margin grew, a former leader resumed waiting for the result of
+/// an earlier election that it had already won.
 #[test]
 fn slow_sync_does_not_revive_an_earlier_election() {
     let mut world = cluster(1, 3, Conditions::default());

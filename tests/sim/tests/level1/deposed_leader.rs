@@ -1,7 +1,8 @@
-//! Reads from a deposed leader that has not noticed its deposition yet.
+//! Reads from a leader that has not yet detected that it was deposed.
 //!
-//! A follower's reply on the log stream can be sent before an election, and arrive after it. It
-//! must not confirm a read, and neither must openraft's leader lease, which is still valid then.
+//! A follower's reply on the log stream can be sent before an election, and arrive after it. Such a
+//! reply must not confirm a read, and neither must openraft's leader lease, which is still valid at
+//! that time.
 
 use jepsen_lite::short_or_thorough;
 use lockring::consensus::RaftSettings;
@@ -40,13 +41,14 @@ fn acquire(number: u128, session: u128) -> Request {
     command(number, op)
 }
 
-/// Waits for the result of a call. Returns whether it arrived in time.
+/// Waits up to 3 s for the result of a call, and returns whether it arrived.
 fn wait_for_result(world: &mut World, call: usize) -> bool {
     world.until(3_000, |world| world.history[call].answered_ms.is_some())
 }
 
-/// Runs one election in which replies to the old leader are delayed by `late_ms`. Then it reads
-/// from the old leader in each millisecond. Returns the violations, and how many reads succeeded.
+/// Runs one election in which replies to the old leader are delayed by `late_ms`, and then reads
+/// from the old leader every millisecond. Returns the violations, and the number of successful
+/// reads.
 fn run(seed: u64, late_ms: u64) -> (Vec<String>, usize) {
     let mut world = World::new(seed, 3, 0, RaftSettings::default());
     assert!(world.until(10_000, |world| world.leader().is_some()));
@@ -57,7 +59,7 @@ fn run(seed: u64, late_ms: u64) -> (Vec<String>, usize) {
     assert!(wait_for_result(&mut world, opened));
     world.run_for(300);
 
-    // Delay all messages from the others to the leader, each node's by a different time.
+    // Delay all messages from the followers to the leader, by a different amount for each follower.
     for (nth, at) in others.iter().enumerate() {
         let from = world.nodes[*at].id;
         world.net.slow_down(from, id, late_ms + 100 * nth as u64);
@@ -74,7 +76,7 @@ fn run(seed: u64, late_ms: u64) -> (Vec<String>, usize) {
     };
     assert!(world.until(3_000, |world| others.iter().any(|at| leads(world, *at))));
     let new = others.into_iter().find(|at| leads(&world, *at)).unwrap();
-    // Commit a change that the old leader does not have, so that its reads would be outdated.
+    // Commit a write that the old leader does not have, so that its reads would be stale.
     let opened = world.request(new, open(9));
     assert!(wait_for_result(&mut world, opened));
     let mut reads = Vec::new();
@@ -100,7 +102,7 @@ fn late_replies_do_not_let_a_deposed_leader_return_old_data() {
                 violations[0]
             );
         }
-        // The same run also finds a leader that does not confirm its leadership at all.
+        // The same run also detects a leader that does not confirm its leadership at all.
         #[cfg(feature = "planted")]
         {
             use lockring::planted::{ON_THREAD, Plant};

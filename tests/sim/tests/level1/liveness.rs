@@ -1,4 +1,4 @@
-//! A healthy majority gets a leader that commits, whatever the other nodes do.
+//! A healthy majority elects a leader that can commit, regardless of what the other nodes do.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -13,7 +13,7 @@ use lockring_sim::panics::on_simulation_thread;
 use lockring_sim::rng::Rng;
 use lockring_sim::world::World;
 
-/// A cluster in which node 1 leads. It has the index 0.
+/// A cluster whose leader is node 1, which is `nodes[0]`.
 fn cluster(voters: u64) -> World {
     let settings = RaftSettings {
         auto_replace: true,
@@ -39,7 +39,8 @@ fn with_leader_that_cannot_connect(voters: u64, faulty: &[u64]) -> World {
     world
 }
 
-/// Node 1 hands over to the first of these nodes. None of them can open a connection.
+/// Transfers leadership from node 1 to the first of the `faulty` nodes, none of which can open new
+/// connections.
 fn hand_over_to_node_that_cannot_connect(world: &mut World, faulty: &[u64]) {
     let links = links_where(&[1, 2, 3, 4, 5], |from, _| faulty.contains(&from));
     world.net.add_fault(LinkFault::RejectsNew, links);
@@ -52,7 +53,7 @@ fn hand_over_to_node_that_cannot_connect(world: &mut World, faulty: &[u64]) {
     assert_eq!(replica(world, 0).status().leader, to);
 }
 
-/// The leader is gone, and node 3 has just been paused for 2.5 s while it synced its vote.
+/// The leader is dead, and node 3 has just been paused for 2.5 s during the fsync of its vote.
 fn after_a_pause_during_a_vote() -> World {
     let mut world = cluster(3);
     world.nodes[2].sync_ms.store(2, Relaxed);
@@ -91,7 +92,8 @@ fn stuck_leader_that_cannot_be_replaced_is_named() {
     );
 }
 
-/// Regression test: the fast disk of the leader counted for the election that should replace it.
+/// Regression test: the election that should replace the stuck leader was timed as if that leader's
+/// fast disk took part in it.
 #[test]
 fn stuck_leader_is_replaced_with_the_vote_of_a_slow_disk() {
     let mut world = cluster(3);
@@ -110,13 +112,14 @@ fn term(world: &World, at: usize) -> u64 {
     replica(world, at).role().borrow().term
 }
 
-/// Regression test: the leader refused all commands, so it had none pending, and was never stuck.
+/// Regression test: the leader rejected all commands, so it had no pending commands and was never
+/// considered stuck.
 #[test]
 fn leader_whose_links_become_slow_is_replaced_once() {
     for round_trip_ms in short_or_thorough(vec![700], vec![700, 2_000]) {
         let mut world = cluster(3);
         let before = term(&world, 1);
-        // New entries arrive while a request for a vote is on its way.
+        // New entries arrive while a vote request is in flight.
         world.net.set_distance(2, 3, 30);
         world.keep_busy(0);
         world.grow_round_trips(&[1], round_trip_ms);
@@ -165,7 +168,7 @@ fn planted_bugs_keep_a_healthy_majority_from_granting() {
 #[test]
 fn fixed_seeds_grant_a_lock_in_time() {
     on_simulation_thread(|| {
-        // In the last one, a node whose disk hung agreed to candidates that could not win.
+        // With the last seed, a node with a stalled disk supported candidates that could not win.
         for seed in (0..short_or_thorough(0, 8)).chain([1_798_554_091]) {
             assert_eq!(live(seed).violations, [""; 0], "seed {seed}");
         }
@@ -182,7 +185,8 @@ fn votes(world: &World) -> Vec<bool> {
     members.iter().map(|member| member.is_voter).collect()
 }
 
-/// Regression test: the removal waited in the log, and took effect when the volume was back.
+/// Regression test: the removal remained uncommitted in the log, and took effect when the node
+/// returned with its original volume.
 #[test]
 fn member_is_not_replaced_without_a_majority() {
     let mut world = cluster(2);
@@ -208,7 +212,7 @@ fn learner_that_never_catches_up_does_not_block_the_repair_of_others() {
     assert!(world.grant_ms(&[5], GRANT_MS_MAX).is_some());
 }
 
-/// Regression test: a join kept all other changes waiting while its node did not catch up.
+/// Regression test: a join blocked all other membership changes while its node failed to catch up.
 #[test]
 fn join_that_cannot_finish_delays_no_other_change() {
     let mut world = cluster(5);
@@ -235,7 +239,8 @@ fn join_that_cannot_finish_delays_no_other_change() {
         .runtime
         .spawn(async move { leader.remove(4).await });
     world.run_coarsely_for(1_000);
-    // A client would retry an unknown outcome, and so undo the removal.
+    // The join must fail definitely. A client would retry an indeterminate result, and thereby undo
+    // the removal.
     let joined = lagging.now_or_never().unwrap().unwrap();
     assert!(
         matches!(joined, Err(MembershipError::Refused(_))),

@@ -1,6 +1,7 @@
-// Uses locks with a Go library; see tests/support/libraries/mod.rs.
+// Exercises a Go lock library; see tests/support/libraries/mod.rs.
 //
-// Arguments: library, contenders (0 checks the features), ports of one node or all.
+// Arguments: the library, the number of contenders (0 checks the features), and the ports of one
+// node or of all nodes.
 package main
 
 import (
@@ -22,7 +23,7 @@ import (
 
 var ttl = 5 * time.Second
 
-// A library takes a lock, and returns the function that releases it.
+// A library acquires a lock, and returns the function that releases it.
 type library func(name string) (func(), error)
 
 func libraryOf(name string, client *redis.Client) library {
@@ -42,7 +43,7 @@ func libraryOf(name string, client *redis.Client) library {
 	}
 }
 
-// now returns the monotonic time in nanoseconds, which the programs of all languages share.
+// now returns the monotonic time in nanoseconds. The test clients in all languages use this clock.
 func now() int64 {
 	var now unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &now); err != nil {
@@ -51,7 +52,8 @@ func now() int64 {
 	return now.Nano()
 }
 
-// contend takes its own lock, or one that others want, and prints when it held it for certain.
+// contend repeatedly acquires a private or a contended lock, and prints each interval during which
+// it definitely held the lock.
 func contend(take library, label, own string) {
 	names := []string{"mutex:lock", "lock:lock"}
 	for turn := 0; ; turn++ {
