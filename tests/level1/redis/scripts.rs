@@ -484,16 +484,16 @@ async fn follower_does_not_extend_a_lock_by_old_time() {
         "return redis.call('set', KEYS[1], 't', 'keepttl')",
         "return redis.call('pexpire', KEYS[1], redis.call('pttl', KEYS[1]))",
     ] {
-        let set = send(&mut client, "SET a t PX 60000").await;
+        let set = send(&mut client, "SET a t PX 600000").await;
         assert_eq!(set, Ok(Value::Okay));
         // A follower's state contains only the time of the last log entry. Until the next entry
-        // arrives, the lock therefore still appears to have 60 s left on the follower.
+        // arrives, which takes 6 s with this TTL, the follower sees the full TTL.
         sleep(Duration::from_secs(1)).await;
         let script = Script::new(text);
         let _: Value = script.key("a").invoke_async(&mut client).await.unwrap();
         let Ok(Value::Int(left)) = send(&mut client, "PTTL a").await else {
             panic!("PTTL did not return a number");
         };
-        assert!(left <= 59_000, "{text}: {left}");
+        assert!(left <= 599_000, "{text}: {left}");
     }
 }
