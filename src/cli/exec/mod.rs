@@ -69,7 +69,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use lockring_client::wire::{DelayCause, ErrorCode};
 use lockring_client::{BootTime, Client, LockGuard, LockRequest, LostCause, Revocation};
-use lockring_core::limits::LOCK_DELAY_MS_MAX;
+use lockring_core::limits::{LOCK_DELAY_MS_MAX, ONCE_PER_MS_MAX};
 use rustix::process::Signal;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
@@ -122,9 +122,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// is killed before another client can acquire the lock, even if exec itself is stopped or killed.
 ///
 /// The command can still outlive the lock after a pause of the whole host, after `lockring break`,
-/// or if it does its work through `sudo`, `ssh` or a container. To protect against these cases and
-/// against delayed writes, send the fencing token (LOCKRING_FENCE) with every write, and have the
-/// receiver reject any token lower than the highest it has seen.
+/// or if it does its work through `sudo`, `ssh` or a container. If exec and its internal supervisor
+/// process are killed together, as by `killall -9 lockring`, the command dies, but processes that
+/// it has started, such as a program in a shell script, keep running without the lock.
+///
+/// To protect against these cases and against delayed writes, send the fencing token
+/// (LOCKRING_FENCE) with every write, and have the receiver reject any token lower than the highest
+/// it has seen.
 ///
 /// exec passes the lock name, the fencing token and the session ID to the command in the
 /// environment variables LOCKRING_LOCK, LOCKRING_FENCE and LOCKRING_SESSION.
@@ -158,9 +162,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// second SIGTERM, or any other signal that it normally forwards, such as SIGINT.
 ///
 /// If a forwarded signal or a revocation terminates a remaining process after the command has
-/// exited, exec returns a nonzero exit code, and the run does not count as successful for
-/// --once-per. Otherwise, the command's exit code determines success, so a script that traps a
-/// signal should not exit with code 0 unless its work is complete.
+/// exited, exec returns a nonzero exit code.
 ///
 /// The command can use the terminal while exec is in the foreground. Ctrl-Z suspends both
 /// processes, which also stops the renewals. The command is killed unless you resume it before the
@@ -180,7 +182,8 @@ Examples:
 Exit codes:
   exec returns the command's exit code, or 128 + N if signal N terminated the command. It also
   returns 128 + N if the command exited with code 0, but signal N then terminated its remaining
-  processes before they had finished. In the following cases, exec returns its own exit codes:
+  processes, or had interrupted a run with --once-per. In the following cases, exec returns its own
+  exit codes:
   120  invalid arguments
   121  the lock is held or delayed, or --wait timed out (see --conflict-exit-code)
   122  another error, such as an unavailable cluster; the command was not started
@@ -203,8 +206,12 @@ pub(super) struct Exec {
     wait: Duration,
     /// Skip the command if a successful run started less than TIME ago
     ///
-    /// A skipped run exits with code 0. A run that fails or loses the lock does not start a new
-    /// period.
+    /// TIME must be between 1ms and 366d. A skipped run exits with code 0. A run that fails or
+    /// loses the lock does not start a new period.
+    ///
+    /// A run also fails if exec forwards SIGTERM, SIGINT or SIGQUIT to the command, or if the
+    /// command exits within 2s of a forwarded SIGHUP. This applies even if the command exits with
+    /// code 0, so a job that had just finished its work can run twice.
     ///
     /// If the current period ends within --wait, and at most 1m from now, exec waits and runs the
     /// command instead of skipping it.
@@ -214,7 +221,7 @@ pub(super) struct Exec {
     ///
     /// To force an early run, use `lockring break`, which shortens the rest of the period to at
     /// most 1m. Then run exec with --wait 2m.
-    #[arg(long, value_parser = duration::parse, value_name = "TIME")]
+    #[arg(long, value_parser = parse_period, value_name = "TIME")]
     once_per: Option<Duration>,
     /// Keep the lock unavailable for TIME if it is lost or a signal terminates the command
     ///
@@ -249,6 +256,16 @@ pub(super) struct Exec {
     /// Command to run, and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
+}
+
+/// The cluster validates the period only when the lock is released, which is after the job has run.
+fn parse_period(text: &str) -> Result<Duration, String> {
+    let period = duration::parse(text)?;
+    if !(1..=ONCE_PER_MS_MAX).contains(&duration::to_ms(period)) {
+        let days_max = ONCE_PER_MS_MAX / 86_400_000;
+        return Err(format!("expected a period between 1ms and {days_max}d"));
+    }
+    Ok(period)
 }
 
 fn parse_max_hold(text: &str) -> Result<Duration, String> {
@@ -339,7 +356,22 @@ impl Exec {
             acquired = self.acquire_or_exit(&client) => acquired?,
         };
 
-        let result = self.run_command(&guard, signals.and_job_control()?).await?;
+        let mut signals = signals.and_job_control()?;
+        let mut result = self.run_command(&guard, &mut signals).await?;
+        // Most programs exit with code 0 after a graceful shutdown, whether or not their work is
+        // done. If that started a period, all other hosts would skip the unfinished job.
+        if self.once_per.is_some()
+            && matches!(result, RunResult::Exited(0))
+            && let Some(signal) = signals.stop_request()
+        {
+            print::message(format_args!(
+                "lockring: the command was interrupted by signal {}, so this run of {} does not \
+                 count for --once-per",
+                signal.as_raw(),
+                self.name
+            ));
+            result = RunResult::Exited(signals::exit_code(signal));
+        }
         match result {
             RunResult::Exited(0) => self.release(guard, self.once_per).await,
             _ if self.may_release(result) => self.release(guard, None).await,
@@ -471,7 +503,7 @@ impl Exec {
     async fn run_command(
         &self,
         guard: &LockGuard,
-        mut signals: Signals,
+        signals: &mut Signals,
     ) -> anyhow::Result<RunResult> {
         // If the supervisor dies, its descendants are reparented to this process, which can then
         // kill them.

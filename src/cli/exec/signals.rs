@@ -1,7 +1,9 @@
 //! The signals that `exec` forwards to its command.
 
 use std::io;
+use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
@@ -9,8 +11,19 @@ use tokio::signal::unix::{self, SignalKind};
 pub(super) const STOP_REQUESTS: [Signal; 4] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
+/// A command that is still running this long after SIGHUP is assumed to have treated the signal as
+/// a request to reload rather than to stop.
+pub(super) const HANGUP_WINDOW: Duration = Duration::from_secs(2);
+
 /// Handlers for the signals that are forwarded to the command.
-pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+#[derive(Default)]
+pub(super) struct Signals {
+    handlers: Vec<(Signal, unix::Signal)>,
+    /// The first of the [`STOP_REQUESTS`] that has arrived, other than SIGHUP.
+    stop_request: Option<Signal>,
+    /// When SIGHUP last arrived.
+    hangup_at: Option<Instant>,
+}
 
 impl Signals {
     /// Installs handlers for the forwarded signals that would otherwise terminate this process.
@@ -19,7 +32,7 @@ impl Signals {
     /// disposition. For example, `nohup` ignores SIGHUP, and a script's background jobs ignore
     /// SIGINT and SIGQUIT.
     pub(super) fn catch_fatal() -> io::Result<Self> {
-        Self(Vec::new())
+        Self::default()
             .catch(&STOP_REQUESTS)?
             .catch(&[Signal::USR1, Signal::USR2])
     }
@@ -36,7 +49,7 @@ impl Signals {
             // the command as well.
             if signal == Signal::CONT || ignored & bit(signal) == 0 {
                 let stream = unix::signal(SignalKind::from_raw(signal.as_raw()))?;
-                self.0.push((signal, stream));
+                self.handlers.push((signal, stream));
             }
         }
         Ok(self)
@@ -44,17 +57,33 @@ impl Signals {
 
     /// Waits for the next signal. Cancellation-safe.
     pub(super) async fn next(&mut self) -> Signal {
-        if self.0.is_empty() {
+        if self.handlers.is_empty() {
             return std::future::pending().await;
         }
-        let waits = self.0.iter_mut().map(|(signal, stream)| {
+        let waits = self.handlers.iter_mut().map(|(signal, stream)| {
             let signal = *signal;
             Box::pin(async move {
                 stream.recv().await;
                 signal
             })
         });
-        futures_util::future::select_all(waits).await.0
+        let signal = futures_util::future::select_all(waits).await.0;
+        if signal == Signal::HUP {
+            self.hangup_at = Some(Instant::now());
+        } else if STOP_REQUESTS.contains(&signal) {
+            self.stop_request.get_or_insert(signal);
+        }
+        signal
+    }
+
+    /// Returns the signal that has asked the command to stop, if there was one. Call this as soon
+    /// as the command has exited.
+    pub(super) fn stop_request(mut self) -> Option<Signal> {
+        // systemd can signal all processes of a service, so the command may have exited before this
+        // process has handled its own signal.
+        while self.next().now_or_never().is_some() {}
+        let hangup = self.hangup_at.filter(|at| at.elapsed() <= HANGUP_WINDOW);
+        self.stop_request.or(hangup.map(|_| Signal::HUP))
     }
 }
 

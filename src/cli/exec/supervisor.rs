@@ -39,7 +39,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::channel::{self, Channel, FromSupervisor, InheritedFds, ToSupervisor};
 use super::descendants;
 use super::margins::{Margins, ShutdownStep};
-use super::signals::{STOP_REQUESTS, Signals};
+use super::signals::{HANGUP_WINDOW, STOP_REQUESTS, Signals};
 use crate::cli::options::block_on;
 use crate::program::this_program;
 
@@ -58,10 +58,6 @@ const CLEANUP_PERIOD: Duration = Duration::from_secs(30);
 /// For example, `timeout` signals its child and then the child's process group, so `exec` receives
 /// the signal twice.
 const DUPLICATE_WINDOW: Duration = Duration::from_millis(250);
-
-/// A command that is still running this long after SIGHUP is assumed to have treated the signal as
-/// a request to reload rather than to stop.
-const HANGUP_WINDOW: Duration = Duration::from_secs(2);
 
 /// Run a command and kill it before its lease ends (internal)
 #[derive(Debug, Args)]

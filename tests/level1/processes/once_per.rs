@@ -43,6 +43,32 @@ async fn job_runs_once_per_period_and_is_repeated_after_a_failure() {
     assert!((3_600_000..=7_200_000).contains(&delayed_ms), "{lock}");
 }
 
+/// Regression test: the job ran, and `exec` exited with code 0 without starting a period.
+#[tokio::test]
+async fn invalid_options_are_rejected_before_the_job_runs() {
+    let cluster = one_node().await;
+    for options in [
+        ["--once-per", "0"],
+        ["--once-per", "999us"],
+        ["--once-per", "367d"],
+        ["--ttl", "3650d"],
+        ["--lock-delay", "2m"],
+        ["--max-hold", "3650d"],
+        ["--permits", "5/4"],
+        ["--owner", &"x".repeat(129)],
+        ["--value", &"x".repeat(1025)],
+    ] {
+        let output = exec(&cluster, &options, "echo ran");
+        let result = (output.status.code(), &output.stdout[..]);
+        assert_eq!(result, (Some(120), &b""[..]), "{options:?}");
+    }
+    let longest = exec(&cluster, &["--once-per", "366d"], "true");
+    assert!(
+        longest.status.success() && longest.stderr.is_empty(),
+        "{longest:?}"
+    );
+}
+
 /// Returns how much of a one-hour period has elapsed, in milliseconds.
 async fn passed_ms(cluster: &Cluster) -> u64 {
     let lock = Caller::of(cluster).lock("job").await;

@@ -413,6 +413,32 @@ async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
     acquire_after_end(&Caller::of(&cluster), &[]).await;
 }
 
+/// Regression test: after a node drain, all other hosts skipped the unfinished job.
+#[tokio::test]
+async fn job_that_stops_gracefully_on_a_signal_starts_no_period() {
+    let cluster = one_node().await;
+    let options = ["--ttl", "10m", "--once-per", "1h"];
+    // Each run can start only if the previous run has not started a period.
+    for signal in [Signal::TERM, Signal::INT, Signal::QUIT] {
+        let script =
+            "cd \"$0\"; trap 'exit 0' TERM INT QUIT; : > begun; while :; do sleep 0.05; done";
+        let mut exec = Exec::start_with(&cluster, &options, script);
+        exec.wait_for_file("begun").await;
+        kill_process(exec.pid(), signal).unwrap();
+        assert_eq!(exec.ended().await.code(), Some(128 + signal.as_raw()));
+    }
+
+    // A job that keeps running after SIGHUP has treated the signal as a request to reload.
+    let script = "cd \"$0\"; trap 'sleep 2.1; exit 0' HUP; : > begun; \
+        while :; do sleep 0.05; done";
+    let mut exec = Exec::start_with(&cluster, &options, script);
+    exec.wait_for_file("begun").await;
+    kill_process(exec.pid(), Signal::HUP).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(0));
+    let lock = Caller::of(&cluster).lock("job").await;
+    assert_eq!(lock["delay_cause"], "once_per");
+}
+
 /// Regression test: the signal also kills helpers such as `tee`, which caused a clean shutdown to
 /// be reported as a failure.
 #[tokio::test]
