@@ -1,5 +1,6 @@
 //! The [`Client`] handle and its configuration.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,6 +68,8 @@ impl fmt::Debug for Client {
 #[derive(Clone)]
 pub struct ClientBuilder {
     endpoints: Vec<String>,
+    /// Whether to use [`DEFAULT_ENDPOINTS`], because no endpoint has been set.
+    has_default_endpoints: bool,
     token: Option<Token>,
     tls: Option<Tls>,
     timeouts: Timeouts,
@@ -84,16 +87,27 @@ impl fmt::Debug for ClientBuilder {
 
 impl ClientBuilder {
     /// Creates a builder from the environment variables listed at [`Client::from_env`]. You can
-    /// then change or add settings.
+    /// then change or add settings. The default endpoints are used only if `LOCKRING_ENDPOINTS` is
+    /// not set and you add no [endpoint](Self::endpoint).
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] if both `LOCKRING_TOKEN` and `LOCKRING_TOKEN_FILE` are set, or if
     /// only one of `LOCKRING_CERT` and `LOCKRING_KEY` is set. Also returns the errors of
     /// [`TlsBuilder::build`].
     pub fn from_env() -> Result<Self, Error> {
-        let read = |name| env::var_os(format!("LOCKRING_{name}")).filter(|value| !value.is_empty());
-        let endpoints = read("ENDPOINTS").unwrap_or_else(|| DEFAULT_ENDPOINTS.into());
-        let builder = Client::builder().endpoint(endpoints.to_string_lossy());
+        Self::from_variables(|name| env::var_os(format!("LOCKRING_{name}")))
+    }
+
+    /// `variable` returns the value of a variable, given its name without the prefix `LOCKRING_`.
+    fn from_variables(variable: impl Fn(&str) -> Option<OsString>) -> Result<Self, Error> {
+        let read = |name| variable(name).filter(|value| !value.is_empty());
+        let builder = match read("ENDPOINTS") {
+            Some(endpoints) => Client::builder().endpoint(endpoints.to_string_lossy()),
+            None => Self {
+                has_default_endpoints: true,
+                ..Client::builder()
+            },
+        };
         let builder = match (read("TOKEN"), read("TOKEN_FILE")) {
             (None, None) => builder,
             (Some(token), None) => builder.token(token.to_string_lossy()),
@@ -130,6 +144,7 @@ impl ClientBuilder {
     /// forwards each write to the leader.
     #[must_use]
     pub fn endpoint(mut self, urls: impl AsRef<str>) -> Self {
+        self.has_default_endpoints = false;
         let urls = urls.as_ref().split(',').map(str::trim);
         self.endpoints
             .extend(urls.filter(|url| !url.is_empty()).map(str::to_owned));
@@ -197,6 +212,9 @@ impl ClientBuilder {
     /// Returns [`Error::Invalid`] if there is no endpoint, or if an endpoint or the access token is
     /// invalid.
     pub fn build(mut self) -> Result<Client, Error> {
+        if self.has_default_endpoints {
+            self = self.endpoint(DEFAULT_ENDPOINTS);
+        }
         self.timeouts.call = self.timeouts.call.min(TIMEOUT_MAX);
         self.timeouts.attempt = self.timeouts.attempt.min(TIMEOUT_MAX);
         if self.tls.is_none() && self.endpoints.iter().any(|url| url.starts_with("https://")) {
@@ -254,6 +272,7 @@ impl Client {
     pub const fn builder() -> ClientBuilder {
         ClientBuilder {
             endpoints: Vec::new(),
+            has_default_endpoints: false,
             token: None,
             tls: None,
             timeouts: Timeouts {
@@ -296,5 +315,28 @@ impl Client {
 
     pub(crate) fn transport(&self) -> &Arc<Transport> {
         &self.sessions().transport
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn first_endpoint(builder: ClientBuilder) -> String {
+        let client = builder.build().unwrap();
+        let server = client.transport().endpoints.pick();
+        server.endpoint.url().to_owned()
+    }
+
+    /// Regression test: the client sent its access token to the default endpoints first.
+    #[test]
+    fn default_endpoints_are_used_only_if_no_endpoint_is_set() {
+        let unset = || ClientBuilder::from_variables(|_| None).unwrap();
+        assert_eq!(first_endpoint(unset()), "http://127.0.0.1:7420");
+        let added = unset().endpoint("http://10.0.0.1:7420");
+        assert_eq!(added.endpoints, ["http://10.0.0.1:7420"]);
+        assert_eq!(first_endpoint(added), "http://10.0.0.1:7420");
+        // An empty setting must not fall back to the defaults either.
+        assert!(unset().endpoint("").build().is_err());
     }
 }
