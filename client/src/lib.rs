@@ -145,7 +145,7 @@ pub use client::{Client, ClientBuilder, DEFAULT_ENDPOINTS};
 pub use election::{Leader, Observer};
 pub use error::{Error, LostCause, Source};
 pub use events::{Events, EventsBuilder, Notice};
-pub use lock::{LockGuard, LockRequest, MultiGuard, Revocation};
+pub use lock::{Lease, LockGuard, LockRequest, MultiGuard, Revocation};
 pub use lockring_core::{Fence, LockName, MemberName, Mode, RingTable, SLOTS, slot_of};
 pub use ring::{LeftCause, Membership, MembershipBuilder, MembershipState, NotServed, SlotGuard};
 pub use ring::{MembershipStates, RingSnapshot, RingView};

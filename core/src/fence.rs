@@ -7,6 +7,8 @@
 //! them.
 
 use core::fmt;
+use core::num::ParseIntError;
+use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +50,23 @@ impl From<Fence> for u64 {
 impl fmt::Display for Fence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// Parses a fencing token in decimal notation, such as the variable `LOCKRING_FENCE` that
+/// `lockring exec` sets.
+///
+/// ```
+/// use lockring_core::Fence;
+///
+/// assert_eq!("41".parse(), Ok(Fence::claimed(41)));
+/// assert!("-1".parse::<Fence>().is_err());
+/// ```
+impl FromStr for Fence {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map(Self)
     }
 }
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use lockring_core::{Fence, SessionId};
 use tokio::sync::oneshot;
 
-use super::keep::{HeldLeases, ReleaseRequest, as_loss};
+use super::keep::{HeldLeases, Lease, ReleaseRequest, as_loss};
 use super::validity::Revocation;
 use crate::client::Client;
 use crate::error::{Error, LostCause};
-use crate::wire::{LeaseRow, Mode, SetValue};
+use crate::wire::{Mode, SetValue};
 
 /// A held lock. The client renews the lease until the guard is released or dropped.
 ///
@@ -119,7 +119,7 @@ impl LockGuard {
     /// as soon as this process dies, while the child is still running.
     #[cfg(unix)]
     #[must_use]
-    pub fn life_file(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
+    pub fn liveness_file(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
         self.held
             .liveness
             .as_ref()
@@ -280,7 +280,7 @@ pub struct MultiGuard(pub(super) LockGuard);
 impl MultiGuard {
     /// Returns the leases, ordered by lock name.
     #[must_use]
-    pub fn leases(&self) -> &[LeaseRow] {
+    pub fn leases(&self) -> &[Lease] {
         &self.0.held.leases
     }
 

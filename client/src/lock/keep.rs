@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_core::SessionId;
 use lockring_core::limits::LISTED_MAX;
+use lockring_core::{Fence, LockName, Mode, SessionId};
 use tokio::sync::oneshot;
 
 use super::acquire::{AcquiredLeases, Acquisition};
@@ -21,12 +21,37 @@ use crate::transport::request::to_json;
 use crate::transport::result::from_json;
 use crate::wire::{ErrorCode, LeaseRow, Release, Released, route};
 
+/// One of the leases of a [`MultiGuard`](crate::MultiGuard).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lease {
+    /// The name of the lock.
+    pub lock: LockName,
+    /// The mode in which the lock is held.
+    pub mode: Mode,
+    /// The permit index. See [`LockGuard::index`](crate::LockGuard::index).
+    pub index: Option<u32>,
+    /// The fencing token.
+    pub fence: Fence,
+}
+
+impl Lease {
+    fn of(row: &LeaseRow) -> Self {
+        Self {
+            lock: row.lock.clone(),
+            mode: row.mode,
+            index: row.index,
+            fence: row.fence,
+        }
+    }
+}
+
 /// The guard's handle to the background task. Dropping the handle closes the `release` channel,
 /// which makes the task release the locks.
 pub(super) struct HeldLeases {
     pub(super) session: SessionId,
     /// Ordered by lock name.
-    pub(super) leases: Vec<LeaseRow>,
+    pub(super) leases: Vec<Lease>,
     pub(super) validity: Arc<Validity>,
     #[cfg_attr(windows, expect(dead_code, reason = "only Unix has liveness files"))]
     pub(super) liveness: Option<Arc<LivenessEntry>>,
@@ -69,7 +94,7 @@ impl Acquisition {
         // does for a dropped guard.
         drop(caller.send(Ok(HeldLeases {
             session: acquired.session,
-            leases: acquired.leases.clone(),
+            leases: acquired.leases.iter().map(Lease::of).collect(),
             validity: validity.clone(),
             liveness: session.session.liveness.clone(),
             release,

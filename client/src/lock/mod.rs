@@ -22,5 +22,6 @@ mod request;
 mod validity;
 
 pub use guard::{LockGuard, MultiGuard};
+pub use keep::Lease;
 pub use request::LockRequest;
 pub use validity::Revocation;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Status of the cluster, as seen by the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Cluster {
     /// Cluster ID.
     pub cluster: String,
@@ -28,6 +29,7 @@ pub struct Cluster {
 /// Status of one node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Node {
     /// Node ID.
     pub id: u64,
@@ -76,6 +78,7 @@ pub struct Node {
 /// sample, and at most 64 samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Latency {
     /// Median latency in microseconds.
     pub median_us: u64,
@@ -153,6 +156,7 @@ pub struct Digest {
 /// Response to a successful leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct NewLeader {
     /// Node ID of the new leader.
     pub leader: u64,

@@ -18,6 +18,7 @@ pub const EVENT_STREAM: &str = "text/event-stream";
 /// fields depend on the kind of event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Event {
     /// Revision of the write that caused the event. One write can cause multiple events.
     pub revision: u64,
@@ -163,6 +164,7 @@ pub enum LeaseEndCause {
 /// read that state again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Gap {
     /// First revision of the range.
     pub from: u64,
@@ -212,6 +214,7 @@ pub enum HistoryOrder {
 /// A page of the event history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct HistoryPage {
     /// The events, in the requested `order`. The events of one revision are never split across
     /// pages, so a page can be longer than `limit`. Each request scans a limited number of events,
@@ -240,6 +243,7 @@ pub struct WhyQuery {
 /// An explanation of why a lease ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Why {
     /// The explanation, as English sentences. The wording can change in later versions.
     pub explanation: Vec<String>,

@@ -75,6 +75,7 @@ pub struct Revoke {
 /// Response to a revocation. The holders have been asked to release the lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Revoking {
     /// Milliseconds until the last revoked lease ends. This can exceed the requested `deadline_ms`.
     pub deadline_in_ms: u64,
@@ -103,6 +104,7 @@ pub struct Break {
 /// Response to a request that broke a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Broken {
     /// Number of leases that were ended. 0 means that the lock was already free.
     pub leases: u32,

@@ -51,6 +51,7 @@ pub enum LockState {
 /// A lock with its holders and its queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Lock {
     /// Lock name.
     pub lock: LockName,
@@ -84,6 +85,7 @@ pub struct Lock {
 /// A session that holds a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Holder {
     /// First 8 characters of the session ID.
     pub session: String,
@@ -117,6 +119,7 @@ pub struct Holder {
 /// A session that is waiting in a lock's queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Waiter {
     /// First 8 characters of the session ID.
     pub session: String,
@@ -152,6 +155,7 @@ pub struct LocksQuery {
 /// A page of locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct LockPage {
     /// Locks that are held, have waiters or are delayed (see `delayed_for_ms`), ordered by name.
     pub locks: Vec<Lock>,
@@ -176,6 +180,7 @@ pub struct CheckQuery {
 /// Result of checking a fencing token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Check {
     /// Whether the fencing token belongs to a current lease. Always `true` in a response with
     /// status 200.
@@ -217,6 +222,7 @@ pub enum TopOrder {
 /// The most active locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Top {
     /// The locks, in the requested order.
     pub locks: Vec<TopLock>,
@@ -231,6 +237,7 @@ pub struct Top {
 /// Activity statistics of one lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct TopLock {
     /// Lock name.
     pub lock: LockName,

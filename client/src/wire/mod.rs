@@ -6,9 +6,10 @@
 //! accept unknown fields, so that old clients work with new servers. For the same reason, unknown
 //! error codes, states, event kinds and causes of a lost lease are deserialized as `Other`.
 //!
-//! Any release can add fields to these structs and to the variants of these enums, which breaks
-//! code that lists all fields. To remain compatible, read individual fields, use `..` in patterns,
-//! and build parameters with `..Default::default()`.
+//! Any release can add fields to these structs and to the variants of these enums. Build parameters
+//! with `..Default::default()`, so that your code keeps compiling. Responses are
+//! `#[non_exhaustive]`, except with the `openapi` feature, which the server enables and which
+//! therefore has to allow constructing them.
 //!
 //! Names, IDs and modes use the types of `lockring_core`. If such a value is invalid, the server
 //! responds with the error `invalid` and the name of the field.
@@ -46,8 +47,8 @@ pub use events::{Event, EventKind, Gap, LeaseEndCause, Why, WhyQuery};
 pub use events::{HistoryOrder, HistoryPage, HistoryQuery};
 pub use leases::{Broken, Revoking};
 pub use lockring_core::{
-    Addresses, DelayCause, Fence, Invalid, LeaseRow, LockName, MemberName, MemberState, Mode,
-    Moving, Owner, Permits, Reason, RingName, SessionEndCause, SessionId, TableParts, Weight,
+    Addresses, DelayCause, Fence, Invalid, LockName, MemberName, MemberState, Mode, Moving, Owner,
+    Permits, Reason, RingName, SessionEndCause, SessionId, TableParts, Weight,
 };
 pub use locks::{
     Check, Consistency, Holder, Lock, LockPage, LockState, LocksQuery, Top, TopLock, TopOrder,
@@ -69,7 +70,7 @@ pub use {
     code::*,
     events::*,
     leases::*,
-    lockring_core::{SlotRange, WaitRow, Want, Wants},
+    lockring_core::{LeaseRow, SlotRange, WaitRow, Want, Wants},
     locks::*,
     problem::*,
     rings::*,

@@ -13,6 +13,7 @@ pub const CONTENT_TYPE: &str = "application/problem+json";
 /// code.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Problem {
     /// URI that identifies the error: `urn:lockring:problem:` followed by the error code.
     #[serde(rename = "type")]

@@ -17,6 +17,7 @@ use super::Consistency;
 /// Subsequent events are `change` events. Changes in quick succession are combined into one event.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Ring {
     /// Epoch of the table to which this change applies. Only set in `change` events, in which the
     /// table's `ranges` and `epochs` contain only the slots that changed.
@@ -31,6 +32,7 @@ pub struct Ring {
 /// A member of a ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct RingMember {
     /// Member name.
     pub member: MemberName,
@@ -55,6 +57,7 @@ pub struct RingMember {
 /// All rings that have members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct RingList {
     /// The rings, ordered by name.
     pub rings: Vec<RingRow>,
@@ -63,6 +66,7 @@ pub struct RingList {
 /// Summary of a ring in a list of rings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct RingRow {
     /// Ring name.
     pub ring: RingName,
@@ -129,6 +133,7 @@ pub struct ConfirmSlots {
 /// Response to a ring change. The ring was either updated or already in the requested state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct RingChanged {
     /// Epoch of the ring after the change.
     pub epoch: u64,
@@ -153,6 +158,7 @@ pub struct LookupQuery {
 /// The member that serves a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Lookup {
     /// Slot that the key hashes to.
     pub slot: u16,

@@ -181,6 +181,7 @@ pub struct SessionsQuery {
 /// A page of sessions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct SessionPage {
     /// Live sessions, ordered by ID.
     pub sessions: Vec<SessionRow>,
@@ -192,6 +193,7 @@ pub struct SessionPage {
 /// Summary of a session in a list of sessions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct SessionRow {
     /// First 8 characters of the session ID.
     pub session: String,
@@ -236,6 +238,7 @@ pub struct EndQuery {
 /// Response to a request that closed a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Closed {
     /// The first 100 leases that ended with the session, ordered by lock name. Empty if `replayed`
     /// is `true`.
@@ -249,6 +252,7 @@ pub struct Closed {
 /// A lease that ended with its session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct ClosedLease {
     /// Lock name.
     pub lock: LockName,

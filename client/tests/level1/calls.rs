@@ -103,8 +103,9 @@ async fn final_rejection_is_returned_immediately() {
 #[tokio::test]
 async fn status_decides_whether_an_unknown_error_is_retried() {
     let unknown = |status| {
-        let known = Problem::new(ErrorCode::Limit, "too warm");
-        let body = serde_json::to_string(&Problem { status, ..known }).unwrap();
+        let mut known = Problem::new(ErrorCode::Limit, "too warm");
+        known.status = status;
+        let body = serde_json::to_string(&known).unwrap();
         Act::Reply(status, String::new(), body.replace("limit", "climate"))
     };
     let fake = Fake::script([unknown(503), unknown(409)]).await;

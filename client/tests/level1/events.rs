@@ -76,7 +76,11 @@ async fn gaps_are_reported_and_unknown_events_are_ignored() {
     let fake = Fake::script([Act::Stream(String::new(), text)]).await;
     let client = Client::new([&*fake.url]).unwrap();
     let mut events = client.events().after("1").subscribe().await.unwrap();
-    assert_eq!(next(&mut events).await, Notice::Gap(Gap { from: 2, to: 8 }));
+    let gap = next(&mut events).await;
+    assert!(
+        matches!(gap, Notice::Gap(Gap { from: 2, to: 8, .. })),
+        "{gap:?}"
+    );
     assert_eq!(fence(&next(&mut events).await), Some(3));
     assert_eq!(fake.seen().requests[0].line, "GET /v1/events?after=1");
 }

@@ -42,7 +42,7 @@ pub(super) struct Start {
 pub(super) struct InheritedFds<F = OwnedFd> {
     /// Standard input.
     pub(super) input: F,
-    /// See [`lockring_client::LockGuard::life_file`].
+    /// See [`lockring_client::LockGuard::liveness_file`].
     pub(super) liveness_file: Option<F>,
 }
 

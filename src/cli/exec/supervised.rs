@@ -66,7 +66,7 @@ impl SupervisedCommand {
         // caller would release the lock while the command is running.
         let inherited = InheritedFds {
             input: input.as_fd(),
-            liveness_file: guard.life_file(),
+            liveness_file: guard.liveness_file(),
         };
         channel.send_first(&start, &inherited)?;
         Ok(Self {
