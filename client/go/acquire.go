@@ -162,6 +162,7 @@ func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*
 
 // LockAll is like [Client.Lock], but acquires between 1 and 128 locks. The locks are released
 // together, and if one of them is lost, all are treated as lost. The options apply to each lock.
+// Duplicate names are merged, except with [Permits], where they are an error.
 //
 // If the locks are not all free, LockAll acquires them one at a time in name order, so two calls
 // cannot deadlock each other. [MaxHold] then counts from the first grant.
@@ -189,6 +190,10 @@ func (c *Client) lock(
 	settings.ttl = c.config.TTL
 	for _, option := range options {
 		option(&settings)
+	}
+	if _, hasPermits := settings.mode.(map[string]int); hasPermits && len(sorted) < len(names) {
+		return nil, fmt.Errorf("lockring: a semaphore must not be listed twice, got %q; "+
+			"pass the number of permits to Permits instead", names)
 	}
 
 	ctx, cancel := mergeCancel(ctx, c.active)

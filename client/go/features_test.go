@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -47,6 +48,15 @@ func TestSeveralLocksAreTakenInOrder(t *testing.T) {
 		t.Error(lock.Fence(), lock.FenceOf("all-a"), lock.FenceOf("all-b"), lock.FenceOf("all-c"))
 	}
 	unlock(t, lock)
+}
+
+func TestSemaphoreThatIsListedTwiceIsRejected(t *testing.T) {
+	t.Parallel()
+	client := newClient(t, shared.endpoints, never)
+	_, err := client.LockAll(t.Context(), []string{"gpus", "gpus"}, lockring.Permits(1, 4))
+	if err == nil || !strings.Contains(err.Error(), "listed twice") {
+		t.Errorf("got %v", err)
+	}
 }
 
 func TestSeveralLocksAreLostTogether(t *testing.T) {

@@ -239,6 +239,10 @@ class CallersTest(unittest.TestCase):
             first.release()
             second.result().release()
 
+    def test_semaphore_that_is_listed_twice_is_rejected(self) -> None:
+        with self.assertRaisesRegex(ValueError, "listed twice"):
+            self.client.lock("gpus", "gpus", permits=(1, 4))
+
     def test_closed_client_has_no_locks(self) -> None:
         lock = self.client.lock("one", "other", ttl=LONG).acquire()
         self.assertEqual(list(lock.fences), ["one", "other"])

@@ -51,7 +51,10 @@ impl Client {
     /// Returns a request that acquires either all of the given locks, up to 128, or none of them.
     ///
     /// If the locks are not all free, the client waits for them one at a time in name order, so two
-    /// such calls cannot deadlock. Duplicate names are merged, and must specify the same mode.
+    /// such calls cannot deadlock.
+    ///
+    /// Duplicate names are merged if all are exclusive or all are shared. Any other duplicate is an
+    /// error. To acquire two permits of a semaphore, list it once with `permits: 2`.
     pub fn lock_all<L: Into<String>>(
         &self,
         locks: impl IntoIterator<Item = (L, Mode)>,
@@ -61,7 +64,7 @@ impl Client {
             .map(|(lock, mode)| (lock.into(), mode))
             .collect();
         locks.sort_by(|(one, _), (other, _)| one.cmp(other));
-        locks.dedup();
+        locks.dedup_by(|one, other| one == other && !matches!(one.1, Mode::Permits { .. }));
         LockRequest {
             client: self.clone(),
             locks,

@@ -272,6 +272,14 @@ async fn name_that_is_given_twice_is_merged_unless_its_modes_differ() {
     assert!(matches!(different.await, Err(Error::Invalid { .. })));
 }
 
+/// Regression test: the caller received one permit, although it had asked for two.
+#[tokio::test(start_paused = true)]
+async fn semaphore_that_is_listed_twice_is_rejected() {
+    let permit = ("gpus", Mode::Permits { permits: 1, of: 4 });
+    let twice = start().lock_all([permit, permit]);
+    assert!(matches!(twice.await, Err(Error::Invalid { .. })));
+}
+
 #[tokio::test(start_paused = true)]
 async fn dropped_guard_is_released_before_the_next_try() {
     let client = start();

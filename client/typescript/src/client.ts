@@ -73,6 +73,7 @@ export class Client {
 
   /**
    * Like `lock`, but acquires up to 128 locks, which are released together and lost together.
+   * Duplicate names are merged, except with permits, where they are an error.
    *
    * If the locks are not all free, the client waits for them one at a time in name order, so
    * callers that list the same locks in different orders cannot deadlock.
@@ -162,6 +163,11 @@ export class Client {
     for (const name of names) checkString("the name", name);
     checkOptions(options);
     checkKeys(options, LOCK_OPTIONS);
+    if (typeof options.mode === "object" && new Set(names).size < names.length) {
+      throw new TypeError(
+        `a semaphore must not be listed twice, got ${names.join(", ")}; raise mode.permits instead`,
+      );
+    }
 
     const [first] = names;
     return new Lock(first, await new Acquisition(this.#context, names, options).run(kind));

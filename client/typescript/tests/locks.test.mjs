@@ -249,6 +249,8 @@ describe("client", { concurrency: true }, () => {
     await assert.rejects(client.lock("wrong", 5_000), TypeError);
     await assert.rejects(client.lock(["wrong", "too"]), TypeError);
     await assert.rejects(client.lockAll("wrong"), TypeError);
+    const mode = { permits: 1, of: 4 };
+    await assert.rejects(client.lockAll(["gpus", "gpus"], { mode }), /listed twice/);
     assert.throws(() => client.observe("wrong", AbortSignal.abort()), TypeError);
   });
 

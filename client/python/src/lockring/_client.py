@@ -74,7 +74,8 @@ class Client:
         """Returns a lock object, to be acquired with `with`, `async with` or `Lock.acquire`.
 
         Locks are exclusive by default, and are not reentrant. With multiple names, either all of
-        the locks are acquired or none of them. All durations are in seconds.
+        the locks are acquired or none of them. Duplicate names are merged, except with `permits`,
+        where they raise `ValueError`. All durations are in seconds.
 
         - `ttl`: how long the lease lasts without a renewal, and therefore how long other clients
           wait if this host fails. A background thread renews the lease.
@@ -89,10 +90,15 @@ class Client:
         - `owner`: a label for the holder that other clients can see. The default is `HOST/PID`.
         - `value`: a string that other clients can read, such as the holder's address.
         """
+        names = tuple(dict.fromkeys((name, *others)))
         mode: object = "shared" if shared else "exclusive"
         if permits is not None:
+            if len(names) <= len(others):
+                raise ValueError(
+                    f"a semaphore must not be listed twice, got {[name, *others]}; "
+                    "pass the number of permits in `permits` instead"
+                )
             mode = {"permits": permits[0], "of": permits[1]}
-        names = tuple(dict.fromkeys((name, *others)))
         options = LockOptions(names, mode, ttl, timeout, lock_delay, max_hold, owner, value)
         return Lock(self._sessions, options)
 

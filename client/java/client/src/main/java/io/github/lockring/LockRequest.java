@@ -62,19 +62,20 @@ public final class LockRequest {
 
   /**
    * Creates a request for 1 to 128 exclusive locks. The locks are released together, and if one of
-   * them is lost, all of them are lost.
+   * them is lost, all of them are lost. Duplicate names are merged.
    *
    * <p>If the locks are not all free, a waiting call acquires them one at a time in name order, so
    * two such calls cannot deadlock.
    */
   public static LockRequest of(String... names) {
-    var distinct = Stream.of(names).map(LockRequest::checkName).distinct().toList();
-    if (distinct.isEmpty() || distinct.size() > 128) {
+    var checked = Stream.of(names).map(LockRequest::checkName).toList();
+    long count = checked.stream().distinct().count();
+    if (count == 0 || count > 128) {
       throw new IllegalArgumentException(
-          "a request must contain between 1 and 128 locks, got " + distinct.size());
+          "a request must contain between 1 and 128 locks, got " + count);
     }
     return new LockRequest(
-        distinct, new JsonPrimitive("exclusive"), Duration.ZERO, null, null, null);
+        checked, new JsonPrimitive("exclusive"), Duration.ZERO, null, null, null);
   }
 
   /**
@@ -89,11 +90,17 @@ public final class LockRequest {
    * Treats the lock as a semaphore, and requests {@code count} of its {@code total} permits. If
    * clients specify different totals, the lowest total of this request and the current holders
    * applies.
+   *
+   * @throws IllegalArgumentException if this request lists a name twice
    */
   public LockRequest withPermits(int count, int total) {
     if (count < 1 || count > total) {
       throw new IllegalArgumentException(
           "count must be between 1 and the total of %d, got %d".formatted(total, count));
+    }
+    if (sortedNames().size() < names.size()) {
+      throw new IllegalArgumentException(
+          "a semaphore must not be listed twice, got " + this + "; raise the count instead");
     }
     var permits = new JsonObject();
     permits.addProperty("permits", count);
@@ -137,7 +144,7 @@ public final class LockRequest {
    * @throws IllegalArgumentException if this request contains multiple locks
    */
   public LockRequest withValue(String value) {
-    if (names.size() > 1) {
+    if (sortedNames().size() > 1) {
       throw new IllegalArgumentException(
           "a request with a value must contain exactly one lock, got " + this);
     }
@@ -156,13 +163,13 @@ public final class LockRequest {
   }
 
   /**
-   * Returns the names sorted by their UTF-8 bytes, which is the order that all clients use to avoid
-   * deadlocks. Java's natural string order compares UTF-16 code units, and can differ.
+   * Returns the distinct names sorted by their UTF-8 bytes, which is the order that all clients use
+   * to avoid deadlocks. Java's natural string order compares UTF-16 code units, and can differ.
    */
   List<String> sortedNames() {
     Comparator<String> order =
         Comparator.comparing(name -> name.getBytes(UTF_8), Arrays::compareUnsigned);
-    return names.stream().sorted(order).toList();
+    return names.stream().distinct().sorted(order).toList();
   }
 
   Session.Settings settings(Duration defaultTtl) {
@@ -181,7 +188,7 @@ public final class LockRequest {
 
   Request forAll(String session) {
     var locks = new JsonArray();
-    for (String name : names) {
+    for (String name : sortedNames()) {
       var lock = new JsonObject();
       lock.addProperty("lock", name);
       lock.add("mode", mode);

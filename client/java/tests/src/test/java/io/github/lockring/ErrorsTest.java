@@ -26,6 +26,7 @@ class ErrorsTest {
     assertRejects("TTL must be between PT0.5S", () -> a.withTtl(Duration.ofMillis(20)));
     assertRejects("got PT744H", () -> a.withMaxHold(Duration.ofDays(31)));
     assertRejects("total of 2, got 3", () -> a.withPermits(3, 2));
+    assertRejects("listed twice", () -> LockRequest.of("gpus", "gpus").withPermits(1, 4));
     assertRejects("exactly one lock", () -> LockRequest.of("a", "b").withValue("v"));
     assertRejects("http[s]://HOST", () -> LockringClient.builder().endpoints("node").build());
     assertRejects(
