@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use jepsen_lite::isolated_command;
 use parking_lot::Mutex;
 
-use crate::support::three_nodes;
+use crate::support::three_nodes_with_fast_elections;
 
 /// Runs a command in the folder of a client.
 fn run(client: &str, command: &str) {
@@ -64,7 +64,7 @@ async fn tests_of_the_python_client_pass() {
 
 /// Runs one file with a cluster of its own, whose nodes it may pause or kill.
 async fn run_python(file: String) {
-    let cluster = three_nodes().await;
+    let cluster = three_nodes_with_fast_elections().await;
     let pids = cluster.ids().map(|id| cluster.pid(id).unwrap().to_string());
     let pids: Vec<String> = pids.collect();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));

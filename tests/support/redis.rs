@@ -38,6 +38,14 @@ impl Nodes {
         Self::start(cluster_options(3)).await
     }
 
+    /// Starts three nodes that reject requests after 9 s without a quorum, instead of 18 s. That
+    /// time is six times `election_ms`.
+    pub(crate) async fn three_with_short_contact_limit() -> Self {
+        let mut options = cluster_options(3);
+        options.election_ms = Some(1_500);
+        Self::start(options).await
+    }
+
     /// Starts three nodes with this one-way latency between them.
     pub(crate) async fn apart(delay: Duration) -> Self {
         Self::start(with_latency(cluster_options(3), delay)).await

@@ -350,10 +350,38 @@ mod tests {
     use std::collections::BTreeSet;
     use std::os::unix::fs::PermissionsExt;
 
+    use jepsen_lite::wait_for;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
 
     fn local(port: u16) -> SocketAddrV4 {
         SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)
+    }
+
+    #[tokio::test]
+    async fn cluster_is_ready_only_if_all_nodes_are() {
+        let listener = tokio::net::TcpListener::bind(local(0)).await.unwrap();
+        let ready = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _ = stream.read(&mut [0; 1024]).await;
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+                let _ = stream.write_all(response).await;
+            }
+        });
+        let directory = tempfile::tempdir().unwrap();
+        let mut layout = Layout::new(directory.path(), 3, 0, local(7420)).unwrap();
+        for member in &mut layout.members {
+            member.api.clone_from(&ready);
+        }
+        // A probe can time out on a loaded host.
+        let is_ready = async || layout.nodes_ready().await.then_some(());
+        let within = Duration::from_secs(60);
+        wait_for("readiness", within, is_ready).await.unwrap();
+
+        layout.members[2].api = "http://127.0.0.1:1".to_owned();
+        assert!(!layout.nodes_ready().await);
     }
 
     #[test]

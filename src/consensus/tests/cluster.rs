@@ -17,7 +17,7 @@ use lockring_core::{
     Owner, Reply, Request, RequestId, SessionId, TokenId, Ttl,
 };
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::{self, ClusterClock};
@@ -49,6 +49,8 @@ pub(super) struct Cluster {
     /// control the node's writes itself.
     pub(super) log_writers: BTreeMap<NodeId, AbortOnDropHandle<()>>,
     time: Time,
+    /// When the cluster was created, by the test's clock and by the wall clock in milliseconds.
+    created_at: (Instant, u64),
 }
 
 #[derive(Clone, Copy)]
@@ -105,6 +107,7 @@ impl Cluster {
             disks: BTreeMap::new(),
             log_writers: BTreeMap::new(),
             time,
+            created_at: (clock::now(), clock::wall_ms()),
         }
     }
 
@@ -199,6 +202,9 @@ impl Cluster {
         let path = directory.path().join("wal");
         let (wal, recovered) = Wal::open(disk, &path, options, Poison::new()).unwrap();
 
+        // The wall clock follows virtual time, and keeps running while the node is down.
+        let (created_at, created_ms) = self.created_at;
+        let wall_ms = move || created_ms + u64::try_from(created_at.elapsed().as_millis()).unwrap();
         let identity = Identity::new("test", id, *incarnation);
         let options = Options {
             identity: Arc::new(identity),
@@ -209,7 +215,7 @@ impl Cluster {
             history: None,
             transport: Arc::new(network),
             limits: self.limits,
-            clock: ClusterClock::simulated(clock::wall_ms),
+            clock: ClusterClock::simulated(wall_ms),
             listen: address,
         };
 
@@ -278,8 +284,12 @@ impl Cluster {
 
     /// Transfers leadership to node `id`, unless that node is the leader already.
     pub(super) async fn make_leader(&self, id: NodeId) {
-        let leader = &self.nodes[&self.leader().await];
-        assert_eq!(leader.transfer(Some(id)).await, Ok(id));
+        let started = clock::now();
+        // In real time, a transfer can time out on a loaded host.
+        while let Err(error) = self.nodes[&self.leader().await].transfer(Some(id)).await {
+            assert!(started.elapsed() < TIMEOUT, "{error}");
+            sleep(Duration::from_millis(20)).await;
+        }
         assert_eq!(self.leader().await, id);
     }
 

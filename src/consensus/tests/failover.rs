@@ -8,6 +8,7 @@ use lockring_core::{
     AcquireAll, ClusterTime, Command, Mode, Op, Outcome, SessionId, TokenId, Want, Wants,
 };
 use tokio::sync::watch;
+use tokio::time::{advance, sleep};
 
 use super::cluster::{Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session};
 use crate::clock;
@@ -123,7 +124,7 @@ async fn cluster_time_stops_without_a_leader() {
     cluster.agree().await;
     let before = clock_of(&cluster, 1);
     cluster.stop_all().await;
-    tokio::time::sleep(Duration::from_millis(700)).await;
+    sleep(Duration::from_secs(30)).await;
     let restarted = clock::now();
     for id in 1..=3 {
         cluster.start(id).await;
@@ -172,14 +173,23 @@ async fn stopped_node_is_dialed_with_pauses() {
     cluster.stop(down).await;
     let session = open_session(&cluster.nodes[&leader], 60_000).await;
     let before = cluster.network.refused();
-    let since = clock::now();
-    let mut number = 0;
-    while since.elapsed() < Duration::from_secs(1) {
-        granted(&cluster.nodes[&leader], session, &format!("lock-{number}")).await;
-        number += 1;
+    let write = async {
+        for number in 0_u64.. {
+            granted(&cluster.nodes[&leader], session, &format!("lock-{number}")).await;
+        }
+    };
+    // Advance the clock explicitly, because a busy loop would keep it from advancing by itself.
+    let one_second = async {
+        for _ in 0..1_000 {
+            advance(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        () = write => unreachable!("`write` never ends"),
+        () = one_second => {}
     }
     let dialed = cluster.network.refused() - before;
-    // With backoff, there are a few attempts per second. Without it, there would be thousands.
+    // With backoff, there are a few attempts per second. Without it, there would be hundreds.
     assert!(dialed < 60, "{dialed} attempts");
     cluster.start(down).await;
     cluster.agree().await;

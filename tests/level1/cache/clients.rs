@@ -1,11 +1,10 @@
 //! Commands and transactions of an unmodified Redis client.
 
-use lockring_client::Client;
 use redis::AsyncTypedCommands;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::cache::{CacheNode, Setup, connect};
+use crate::support::cache::{CacheNode, Setup, connect, snapshot};
 use crate::support::{follower_url, three_nodes};
 
 #[tokio::test]
@@ -106,8 +105,7 @@ async fn request_that_arrives_during_a_long_reply_is_answered() {
 async fn transaction_is_atomic_at_each_node() {
     let setup = Setup::new().await;
     let nodes = setup.start(&["a", "b", "c"], &[]).await;
-    let client = Client::new(setup.cluster.endpoints()).unwrap();
-    let ring = client.follow_ring("cache").await.unwrap().snapshot();
+    let ring = snapshot(&setup.cluster).await;
 
     let keys: Vec<_> = (0..3000).map(|n| format!("all:{n}")).collect();
     let at = |member: &str| {

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use jepsen_lite::link::{Connections, Flow, Proxy};
 use jepsen_lite::{ReservedPort, wait_for};
-use lockring_client::Client;
 use lockring_core::slot_of;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult};
@@ -13,7 +12,7 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::support::cache::{CacheNode, Setup, TIMEOUT, connect, ring, settled};
+use crate::support::cache::{CacheNode, Setup, TIMEOUT, connect, ring, settled, snapshot};
 use crate::support::calls::despite_elections;
 use crate::support::metrics;
 
@@ -179,14 +178,7 @@ async fn large_value_passes_a_slow_link() {
 async fn slow_migration_of_many_slots_keeps_all_values() {
     let mut pair = Pair::start("1h").await;
     let api = pair.setup.cluster.api(1);
-    let client = Client::new(pair.setup.cluster.endpoints()).unwrap();
-    let table = client
-        .follow_ring("cache")
-        .await
-        .unwrap()
-        .snapshot()
-        .table
-        .clone();
+    let table = snapshot(&pair.setup.cluster).await.table.clone();
 
     // One key for each of the first slots that migrate to `far` when it rejoins.
     let is_far = |slot: &u16| table.owner(*slot).unwrap().as_str() == "far";

@@ -13,8 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::load::Load;
-use crate::support::cache::values::{VALUES, outlast_a_silent_cluster, read_all, write_all};
-use crate::support::cache::{Setup, TIMEOUT, command, command_at, connect, settled};
+use crate::support::cache::values::{self, VALUES, outlast_a_silent_cluster, read_all, write_all};
+use crate::support::cache::{Setup, TIMEOUT, command, command_at, connect, settled, snapshot};
+use crate::support::one_node;
 
 /// The percentage of the values that must be retained.
 const STAY: usize = 99;
@@ -194,6 +195,9 @@ async fn dead_node_costs_only_its_own_values() {
     settled(&setup.cluster.api(1), &["a", "b", "c"]).await;
     let mut connection = connect(&nodes[0].address).await.unwrap();
     write_all(&mut connection).await;
+    let ring = snapshot(&setup.cluster).await;
+    let is_at_c = |nth: &usize| ring.locate(values::key(*nth).as_bytes()).unwrap().as_str() == "c";
+    let lost = (0..VALUES).filter(is_at_c).count();
 
     nodes[2].signal(Signal::KILL);
     let begun = Instant::now();
@@ -215,15 +219,13 @@ async fn dead_node_costs_only_its_own_values() {
         "served again after {:?}, the slowest write took {slowest:?}",
         begun.elapsed()
     );
-    let left = read_all(&mut connection).await;
-    println!("{left} of {VALUES} values are left");
-    assert!(left > VALUES / 2, "{left}");
+    assert_eq!(read_all(&mut connection).await, VALUES - lost);
 }
 
 /// No other cache node can take over the slots, so it does not matter how late this node rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn values_stay_while_the_lock_cluster_is_silent() {
-    outlast_a_silent_cluster(&["a"]).await;
+    outlast_a_silent_cluster(one_node().await, &["a"]).await;
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::support::cache::{Setup, TIMEOUT};
+use crate::support::cache::{Setup, TIMEOUT, snapshot};
 
 /// The number of requests for each key, all sent before the origin responds.
 const REQUESTS: usize = 1000;
@@ -66,8 +66,13 @@ async fn a_thousand_concurrent_gets_of_a_missing_key_load_it_about_once() {
     let options = ["--origin", &origin.url];
     let nodes = setup.start(&["a", "b", "c"], &options).await;
 
-    // Use multiple keys, which probably have different owners.
-    for key in ["cold-1", "cold-2", "cold-3"] {
+    let ring = snapshot(&setup.cluster).await;
+    for owner in &nodes {
+        let is_owned = |key: &String| ring.locate(key.as_bytes()).unwrap().as_str() == owner.member;
+        let key = (0..)
+            .map(|nth| format!("cold-{nth}"))
+            .find(is_owned)
+            .unwrap();
         origin.answers.send_replace(false);
         // First send all requests except for their last byte, so that they can be completed
         // together. Otherwise, the earliest requests might time out while they wait for the origin.

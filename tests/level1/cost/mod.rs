@@ -145,6 +145,7 @@ const fn has_rivals(seed: u64) -> bool {
 fn seeds() -> Vec<u64> {
     let with_regressions = |seeds: Range<u64>| REGRESSIONS.into_iter().chain(seeds).collect();
     let Ok(seeds) = std::env::var("COST_SEEDS") else {
+        // The short form omits the case with rivals, which costs more than the others together.
         return short_or_thorough((50..59).collect(), with_regressions(0..60));
     };
 

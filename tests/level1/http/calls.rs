@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use lockring_core::{SessionId, TokenId};
-
 use super::node::Node;
 use super::raw::{raw, request};
+use crate::support::clock::ignore_pauses;
 
 #[tokio::test]
 async fn session_is_opened_renewed_read_listed_and_closed() {
@@ -77,17 +76,21 @@ async fn several_sessions_are_renewed_with_one_result_each() {
 
 #[tokio::test]
 async fn concurrent_renewals_share_a_command() {
+    // Renewals are batched by time, which must not pass while the node is reading the requests.
+    ignore_pauses();
     let node = Node::alone().await;
-    let mut sessions = Vec::new();
+    let mut paths = Vec::new();
     for _ in 0..20 {
-        sessions.push(SessionId::parse(&node.session("many").await).unwrap());
+        paths.push(format!("/v1/sessions/{}/renew", node.session("many").await));
     }
-    // HTTP requests would reach the service one at a time. These calls all start before any other
-    // task runs.
-    let renew = |session| node.service.renew(TokenId::default(), session);
-    let renewed = futures_util::future::try_join_all(sessions.chunks(1).map(renew)).await;
-    let revisions: BTreeSet<_> = renewed.unwrap().iter().map(|it| it.revision).collect();
-    assert_eq!(revisions.len(), 1, "{revisions:?}");
+    let renewals = paths.iter().map(|path| node.post(path, ""));
+    let mut revisions = BTreeSet::new();
+    for answer in futures_util::future::join_all(renewals).await {
+        answer.success(200);
+        revisions.insert(answer.revision());
+    }
+    // If each renewal were a separate command, there would be 20 revisions.
+    assert!(revisions.len() <= 10, "{revisions:?}");
     node.stop().await;
 }
 

@@ -15,7 +15,7 @@ use lockring::storage::Poison;
 use lockring::storage::disk::{Disk, RealDisk};
 use lockring::storage::history::{self, History};
 use lockring::storage::snapshots::Snapshots;
-use lockring::storage::wal::{self, Maintenance, Wal};
+use lockring::storage::wal::{self, Maintenance, Wal, WriteMode};
 use lockring_core::{NodeId, Ttl, limits};
 use prometheus_client::collector::Collector;
 use serde_json::Value;
@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::raw::{Response, raw, request};
 use crate::support::ELECTION_MS;
+use crate::support::clock::IGNORES_PAUSES;
 
 /// The default time after which a node responds to a waiting request with status 202.
 pub(crate) const POLL_WINDOW: Duration = Duration::from_secs(25);
@@ -282,15 +283,25 @@ async fn replica(
     history: &Arc<History>,
     raft_settings: RaftSettings,
 ) -> Replica {
+    // The log's thread would measure a pause of the process as a slow fsync.
+    let write_mode = if IGNORES_PAUSES.get() {
+        WriteMode::Manual
+    } else {
+        WriteMode::Thread
+    };
     let options = wal::Options {
         segment_bytes: 1 << 20,
         files: Maintenance::Inline,
+        write_mode,
         ..wal::Options::default()
     };
     let snapshots = directory.path().join("snapshots");
     let snapshots = Snapshots::open(Arc::clone(&disk), &snapshots).unwrap();
     let path = directory.path().join("wal");
     let (wal, recovered) = Wal::open(disk, &path, options, Poison::new()).unwrap();
+    if write_mode == WriteMode::Manual {
+        tokio::spawn(write_log(wal.clone()));
+    }
 
     let options = consensus::Options {
         identity: Arc::new(Identity::new("test", id, rand::random())),
@@ -306,4 +317,11 @@ async fn replica(
         listen: peer(id),
     };
     Replica::open(options).await.unwrap()
+}
+
+async fn write_log(wal: Wal) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        wal.write_batch();
+    }
 }

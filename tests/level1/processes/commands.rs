@@ -13,6 +13,7 @@ use jepsen_lite::{Cluster, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
+use super::supervisor::TTL_WITH_FULL_MARGIN;
 use crate::support::calls::Caller;
 use crate::support::{follower_url, lockring_command, one_node, three_nodes};
 
@@ -260,7 +261,8 @@ async fn command_is_stopped_when_its_lock_is_revoked() {
     let files = tempfile::tempdir().unwrap();
     let exec = |file: &str, script: &str| {
         // In the script, `$0` is the path of the file.
-        let mut command = lockring(&cluster, "exec job --ttl 10s -- sh -c");
+        let arguments = format!("exec job --ttl {TTL_WITH_FULL_MARGIN} -- sh -c");
+        let mut command = lockring(&cluster, &arguments);
         command.arg(script).arg(files.path().join(file));
         Running::of(command)
     };

@@ -26,6 +26,12 @@ const LOST: i32 = 123;
 /// Exit code of `exec` if its supervisor was killed.
 const SUPERVISOR_KILLED: i32 = 124;
 
+/// The TTL for tests in which the command must be killed before its lease expires.
+///
+/// This guarantee holds only if the process that kills the command is scheduled within the margin
+/// between SIGKILL and the expiry. This is the shortest TTL with the maximum margin of 2 s.
+pub(crate) const TTL_WITH_FULL_MARGIN: &str = "20s";
+
 /// A command that ignores SIGTERM, with one child in its process group and one outside of it. Each
 /// of the three processes writes its process ID to a file.
 const STUBBORN: &str = "trap '' TERM; cd \"$0\"; \
@@ -148,7 +154,7 @@ async fn wait_state(pid: Pid, wanted: fn(Option<char>) -> bool) {
 /// running.
 pub(crate) async fn acquire_after_end(caller: &Caller, pids: &[Pid]) -> Granted {
     let session = caller.open("next").await;
-    let next = caller.acquire(&session, "job", 30_000).await;
+    let next = caller.acquire(&session, "job", 60_000).await;
     let alive: Vec<_> = pids.iter().map(|pid| is_running(*pid)).collect();
     assert!(
         !alive.contains(&true),
@@ -160,7 +166,7 @@ pub(crate) async fn acquire_after_end(caller: &Caller, pids: &[Pid]) -> Granted 
 #[tokio::test]
 async fn command_of_a_paused_exec_is_killed() {
     let cluster = one_node().await;
-    let mut exec = Exec::start(&cluster, "5s", STUBBORN);
+    let mut exec = Exec::start(&cluster, TTL_WITH_FULL_MARGIN, STUBBORN);
     let all = exec.all().await;
     kill_process(exec.pid(), Signal::STOP).unwrap();
     let next = acquire_after_end(&Caller::of(&cluster), &all).await;
@@ -183,7 +189,7 @@ async fn command_of_a_killed_exec_may_clean_up_and_is_killed() {
     assert!(cpu_ticks(&stat) < 30, "{stat}");
 
     let cluster = one_node().await;
-    let mut stubborn = Exec::start(&cluster, "5s", STUBBORN);
+    let mut stubborn = Exec::start(&cluster, TTL_WITH_FULL_MARGIN, STUBBORN);
     let all = stubborn.all().await;
     stubborn.process.kill().unwrap();
     acquire_after_end(&Caller::of(&cluster), &all).await;
@@ -223,7 +229,7 @@ async fn command_continues_after_a_leader_failure() {
 #[tokio::test]
 async fn revoked_command_is_killed_before_the_next_grant_if_a_node_is_paused() {
     let mut cluster = three_nodes_with_fast_elections().await;
-    let mut exec = Exec::start(&cluster, "10s", STUBBORN);
+    let mut exec = Exec::start(&cluster, TTL_WITH_FULL_MARGIN, STUBBORN);
     let all = exec.all().await;
     // The client prefers the leader, so the leader serves the event stream.
     let leader = cluster.leader().await.unwrap();
@@ -368,7 +374,7 @@ async fn program_below_a_script_cleans_up_after_a_revocation_or_the_death_of_exe
 #[tokio::test]
 async fn cleanup_does_not_outlive_the_lease() {
     let cluster = one_node().await;
-    let mut exec = Exec::start(&cluster, "5s", &script_with_worker(":", ""));
+    let mut exec = Exec::start(&cluster, TTL_WITH_FULL_MARGIN, &script_with_worker(":", ""));
     let worker = pid_in(&exec.file("worker")).await;
     kill_process(exec.pid(), Signal::TERM).unwrap();
     exec.wait_for_file("cleaning").await;

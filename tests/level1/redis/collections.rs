@@ -40,7 +40,7 @@ async fn fence_changes_only_with_the_holder() {
 
 #[tokio::test]
 async fn lock_in_another_form_is_held_by_others() {
-    let nodes = Nodes::three().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     for hold in ["SET a token", "HSET a one 1", "ZADD a 1 one", "SADD a one"] {
         let is_text = hold.starts_with("SET");
@@ -160,7 +160,7 @@ async fn large_collections_are_refused() {
 
 #[tokio::test]
 async fn version_3_of_the_protocol_has_scores_and_sets() {
-    let nodes = Nodes::three().await;
+    let nodes = Nodes::one().await;
     let url = format!("redis://127.0.0.1:{}/?protocol=resp3", nodes.port(1));
     let mut client = connect(&url).await;
     let text = |text: &str| Value::BulkString(text.as_bytes().to_vec());
@@ -178,7 +178,7 @@ async fn version_3_of_the_protocol_has_scores_and_sets() {
 
 #[tokio::test]
 async fn keys_of_other_databases_are_other_locks() {
-    let nodes = Nodes::three().await;
+    let nodes = Nodes::one().await;
     let mut zero = nodes.connect(1).await;
     let mut five = connect(&format!("redis://127.0.0.1:{}/5", nodes.port(1))).await;
     for client in [&mut zero, &mut five] {

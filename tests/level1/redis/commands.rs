@@ -229,7 +229,7 @@ async fn commands_of_one_connection_are_proposed_concurrently() {
 
 #[tokio::test]
 async fn handshake_and_errors_are_like_those_of_redis() {
-    let nodes = Nodes::three().await;
+    let nodes = Nodes::one().await;
     let url = format!("redis://127.0.0.1:{}/0?protocol=resp3", nodes.port(1));
     let mut client = connect(&url).await;
 

@@ -65,7 +65,7 @@ async fn leader_that_stops_hands_over_and_answers_all_that_it_runs() {
 /// Regression test: while there was no leader, nodes reported the dead leader as the master.
 #[tokio::test]
 async fn node_names_a_live_node_or_none() {
-    let mut nodes = Nodes::three().await;
+    let mut nodes = Nodes::three_with_short_contact_limit().await;
     let leader = nodes.cluster.leader().await.unwrap();
     let others = nodes.cluster.others(leader);
     let dead = nodes.port(leader);

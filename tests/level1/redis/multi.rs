@@ -76,8 +76,9 @@ async fn transaction_that_cannot_run_completely_has_no_effect() {
 #[tokio::test]
 async fn another_client_can_change_a_watched_key() {
     let nodes = Nodes::three().await;
-    let mut one = nodes.connect(1).await;
-    let mut other = nodes.connect(2).await;
+    let follower = nodes.cluster.follower().await.unwrap();
+    let mut one = nodes.connect(follower).await;
+    let mut other = nodes.connect(nodes.cluster.leader().await.unwrap()).await;
     let queued = Value::SimpleString("QUEUED".into());
     for (line, expected) in [
         ("SET a one PX 60000", Value::Okay),

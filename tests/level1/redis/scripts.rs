@@ -271,8 +271,8 @@ async fn script_is_limited_by_its_steps_and_its_bytes() {
 /// disappeared.
 #[tokio::test]
 async fn release_can_clear_the_longest_queue_with_the_longest_name() {
-    let nodes = Nodes::one().await;
-    let mut client = nodes.connect(1).await;
+    let nodes = Nodes::three().await;
+    let mut client = nodes.connect(2).await;
     let wait = r"
         for i = 1, 1024 do
             local waiter = '01234567-89ab-cdef-0123-456789abcdef:' .. i
@@ -318,7 +318,7 @@ async fn script_is_found_on_every_node() {
 
 #[tokio::test]
 async fn scripts_of_others_cannot_be_deleted() {
-    let nodes = Nodes::three().await;
+    let nodes = Nodes::one().await;
     let mut client = nodes.connect(1).await;
     let release = Script::new(RELEASE);
     let load = send(&mut client, "SCRIPT FLUSH").await;

@@ -6,7 +6,6 @@ use redis::{Script, Value};
 use tokio::time::{Duration, Instant, timeout};
 
 use super::commands::raw;
-use crate::support::cluster_options;
 use crate::support::redis::{Nodes, TIMEOUT, send, token};
 
 async fn subscriber(nodes: &Nodes, id: u64) -> redis::aio::PubSub {
@@ -120,10 +119,7 @@ async fn named(nodes: &Nodes, id: u64) -> Vec<String> {
 
 #[tokio::test]
 async fn node_without_the_others_sends_its_clients_away() {
-    let mut options = cluster_options(3);
-    // A node rejects requests after it has been without a quorum for six times this interval.
-    options.election_ms = Some(1_500);
-    let mut nodes = Nodes::start(options).await;
+    let mut nodes = Nodes::three_with_short_contact_limit().await;
     let mut client = nodes.connect(3).await;
     send(&mut client, "SET a t").await.unwrap();
     for id in [1, 2] {

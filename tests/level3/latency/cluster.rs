@@ -93,7 +93,8 @@ async fn latency(cluster: &Cluster, time: Duration) -> f64 {
 /// longer than its TTL, or if it rejoins more than 10 s after the first node that rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn latency_of_the_return_lets_all_nodes_keep_their_values() {
-    outlast_a_silent_cluster(&["a", "b", "c"]).await;
+    let cluster = three_nodes_with_fast_elections().await;
+    outlast_a_silent_cluster(cluster, &["a", "b", "c"]).await;
 }
 
 /// The report of `lockring bench` with these options.

@@ -6,9 +6,11 @@ pub(crate) mod values;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jepsen_lite::{Api, Cluster, WaitProgress, short_or_thorough, wait_for, wait_with_progress};
+use lockring_client::{Client, RingSnapshot};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisResult};
 use rustix::process::{Pid, Signal, kill_process};
@@ -116,6 +118,12 @@ impl Drop for CacheNode {
 pub(crate) async fn ring(api: &Api) -> Option<Value> {
     let ring = api.get("/v1/rings/cache").await;
     ring.ok()?.expect(200).ok()
+}
+
+/// Returns the current state of the ring, which can locate the owner of a key.
+pub(crate) async fn snapshot(cluster: &Cluster) -> Arc<RingSnapshot> {
+    let client = Client::new(cluster.endpoints()).unwrap();
+    client.follow_ring("cache").await.unwrap().snapshot()
 }
 
 /// Waits until the ring consists of exactly these members, and no slots are migrating.

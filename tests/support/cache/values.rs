@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use jepsen_lite::Cluster;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult};
 use tokio::time::sleep;
@@ -11,11 +12,15 @@ use super::{Setup, TIMEOUT, connect};
 /// The number of values. They are written once, and read back at the end of a test.
 pub(crate) const VALUES: usize = 12_000;
 
+pub(crate) fn key(nth: usize) -> String {
+    format!("value:{nth}")
+}
+
 pub(crate) async fn write_all(connection: &mut MultiplexedConnection) {
     for nth in (0..VALUES).step_by(500) {
         let mut pipeline = redis::pipe();
         for nth in nth..nth + 500 {
-            pipeline.set(format!("value:{nth}"), nth).ignore();
+            pipeline.set(key(nth), nth).ignore();
         }
         // On a loaded host, a write can time out.
         while let Err(error) = pipeline.exec_async(connection).await {
@@ -26,7 +31,7 @@ pub(crate) async fn write_all(connection: &mut MultiplexedConnection) {
 
 /// Reads all values, and returns how many were found.
 pub(crate) async fn read_all(connection: &mut MultiplexedConnection) -> usize {
-    let keys: Vec<_> = (0..VALUES).map(|nth| format!("value:{nth}")).collect();
+    let keys: Vec<_> = (0..VALUES).map(key).collect();
     let values: Vec<Option<usize>> = connection.mget(&keys).await.unwrap();
     let found = values.iter().enumerate().filter_map(|(nth, value)| {
         let value = (*value)?;
@@ -38,8 +43,8 @@ pub(crate) async fn read_all(connection: &mut MultiplexedConnection) -> usize {
 
 /// Checks that the cached values survive an outage of the lock cluster. During the outage, the
 /// cache nodes lose their sessions, or cannot renew them before the TTL expires.
-pub(crate) async fn outlast_a_silent_cluster(members: &[&str]) {
-    let mut setup = Setup::new().await;
+pub(crate) async fn outlast_a_silent_cluster(cluster: Cluster, members: &[&str]) {
+    let mut setup = Setup::on(cluster);
     let nodes = setup.start(members, &["--ttl", "5s"]).await;
     let mut connection = connect(&nodes[0].address).await.unwrap();
     write_all(&mut connection).await;
