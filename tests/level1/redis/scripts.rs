@@ -272,7 +272,7 @@ async fn script_is_limited_by_its_steps_and_its_bytes() {
 #[tokio::test]
 async fn release_can_clear_the_longest_queue_with_the_longest_name() {
     let nodes = Nodes::three().await;
-    let mut client = nodes.connect(2).await;
+    let mut client = nodes.connect(nodes.cluster.follower().await.unwrap()).await;
     let wait = r"
         for i = 1, 1024 do
             local waiter = '01234567-89ab-cdef-0123-456789abcdef:' .. i
