@@ -211,7 +211,9 @@ pub(super) struct Exec {
     ///
     /// A run also fails if exec forwards SIGTERM, SIGINT or SIGQUIT to the command, or if the
     /// command exits within 2s of a forwarded SIGHUP. This applies even if the command exits with
-    /// code 0, so a job that had just finished its work can run twice.
+    /// code 0, so a job that had just finished its work can run twice. Ctrl-C in a terminal, and
+    /// any other signal that is sent directly to the command, bypasses exec. In that case, only the
+    /// exit code of the command counts.
     ///
     /// If the current period ends within --wait, and at most 1m from now, exec waits and runs the
     /// command instead of skipping it.
@@ -357,7 +359,7 @@ impl Exec {
         };
 
         let mut signals = signals.and_job_control()?;
-        let mut result = self.run_command(&guard, &mut signals).await?;
+        let result = self.run_command(&guard, &mut signals).await?;
         // Most programs exit with code 0 after a graceful shutdown, whether or not their work is
         // done. If that started a period, all other hosts would skip the unfinished job.
         if self.once_per.is_some()
@@ -370,7 +372,8 @@ impl Exec {
                 signal.as_raw(),
                 self.name
             ));
-            result = RunResult::Exited(signals::exit_code(signal));
+            self.release(guard, None).await;
+            return Ok(RunResult::Exited(signals::exit_code(signal)));
         }
         match result {
             RunResult::Exited(0) => self.release(guard, self.once_per).await,
@@ -563,6 +566,7 @@ impl Exec {
                     }
                     Some(FromSupervisor::Finished) => {
                         finished_with_lock = step == ShutdownStep::Run;
+                        signals.command_exited_at = Some(std::time::Instant::now());
                     }
                     Some(FromSupervisor::Interrupted) => interrupted = true,
                     Some(FromSupervisor::LeftBehind(processes)) => self.report_killed(&processes),

@@ -23,6 +23,8 @@ pub(super) struct Signals {
     stop_request: Option<Signal>,
     /// When SIGHUP last arrived.
     hangup_at: Option<Instant>,
+    /// When the command exited. Its descendants can keep running for some time after that.
+    pub(super) command_exited_at: Option<Instant>,
 }
 
 impl Signals {
@@ -76,13 +78,14 @@ impl Signals {
         signal
     }
 
-    /// Returns the signal that has asked the command to stop, if there was one. Call this as soon
-    /// as the command has exited.
+    /// Returns the signal that has asked the command to stop, if there was one. Call this after
+    /// the command has exited.
     pub(super) fn stop_request(mut self) -> Option<Signal> {
         // systemd can signal all processes of a service, so the command may have exited before this
         // process has handled its own signal.
         while self.next().now_or_never().is_some() {}
-        let hangup = self.hangup_at.filter(|at| at.elapsed() <= HANGUP_WINDOW);
+        let exited_at = self.command_exited_at.unwrap_or_else(Instant::now);
+        let hangup = self.hangup_at.filter(|at| exited_at <= *at + HANGUP_WINDOW);
         self.stop_request.or(hangup.map(|_| Signal::HUP))
     }
 }

@@ -423,8 +423,8 @@ async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
 #[tokio::test]
 async fn job_that_stops_gracefully_on_a_signal_starts_no_period() {
     let cluster = one_node().await;
-    let options = ["--ttl", "10m", "--once-per", "1h"];
-    // Each run can start only if the previous run has not started a period.
+    let options = ["--ttl", "10m", "--once-per", "1h", "--lock-delay", "1m"];
+    // Each run can start only if the previous run has started neither a period nor a lock delay.
     for signal in [Signal::TERM, Signal::INT, Signal::QUIT] {
         let script =
             "cd \"$0\"; trap 'exit 0' TERM INT QUIT; : > begun; while :; do sleep 0.05; done";
@@ -433,6 +433,14 @@ async fn job_that_stops_gracefully_on_a_signal_starts_no_period() {
         kill_process(exec.pid(), signal).unwrap();
         assert_eq!(exec.ended().await.code(), Some(128 + signal.as_raw()));
     }
+
+    // The command exits immediately after SIGHUP, but its helper takes longer.
+    let script = "cd \"$0\"; trap 'exit 0' HUP; \
+        (trap 'sleep 2.1; exit 0' HUP; : > begun; while :; do sleep 0.05; done) & wait";
+    let mut exec = Exec::start_with(&cluster, &options, script);
+    exec.wait_for_file("begun").await;
+    kill_process(exec.pid(), Signal::HUP).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(129));
 
     // A job that keeps running after SIGHUP has treated the signal as a request to reload.
     let script = "cd \"$0\"; trap 'sleep 2.1; exit 0' HUP; : > begun; \
