@@ -429,9 +429,18 @@ func (s *session) waitOrPoll(ctx context.Context, name string, body map[string]a
 func (s *session) requestOne(
 	ctx context.Context, kind requestKind, name string, body map[string]any,
 ) error {
+	if kind == kindWait {
+		// The request may get stuck at a frozen node, which the health probes cannot detect behind
+		// a load balancer.
+		var stop func()
+		ctx, stop = s.awaitGrant(ctx, name)
+		defer stop()
+	}
 	var response grant
 	r := request{kind: kind, method: "POST", path: lockPath(name) + "/acquire", result: &response}
-	if err := s.sendAcquire(ctx, &r, body); err != nil {
+	if err := s.sendAcquire(ctx, &r, body); errors.Is(err, errGrantedByRenewal) {
+		return s.check()
+	} else if err != nil {
 		return err
 	}
 

@@ -27,6 +27,10 @@ func (c *Client) keepIdle(old *session) bool {
 
 	old.state.mu.Lock()
 	s := newSession(c, old.id, old.settings, old.state.expires)
+	s.released = old.released
+	for _, fence := range old.state.fences {
+		s.released = max(s.released, fence)
+	}
 	old.state.mu.Unlock()
 	s.removeFromLivenessFile = old.removeFromLivenessFile
 	s.state.isIdle = true

@@ -2,15 +2,24 @@ package lockring
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 const (
-	// The maximum number of sessions that the cluster accepts in one renewal request.
-	sessionsPerRequestMax = 8192
+	// The size limit of a request, and the bytes that a session counts in addition to its check.
+	// The latter is high enough that a request also stays within the limit of 8,192 sessions.
+	requestBytesMax = 1 << 20
+	sessionBytes    = 128
+	// The maximum number of hedged requests for one late request. An attempt sends at most one for
+	// each hedgeInterval in its timeout.
+	hedgesMax     = 8
+	hedgeInterval = 100 * time.Millisecond
 	// The maximum backoff after a failed renewal. It is short because a new Raft leader is elected
 	// within a second.
 	renewalBackoffMax = 250 * time.Millisecond
@@ -25,11 +34,14 @@ const (
 //
 //   - When a session is due, one request renews it together with all sessions that are due soon.
 //   - Renewals use dedicated connections and bypass the concurrency limiter.
-//   - If a response is late, the renewer starts another attempt on a new connection to the next
-//     node. The first attempt stays open, because its response still extends the sessions, counting
-//     from when its request was sent.
+//   - Requests are hedged: if a response is late, copies of the request follow in quick succession,
+//     each on a new connection. The first request stays open, because its response still extends
+//     the sessions, counting from when it was sent.
 type renewer struct {
 	cluster *cluster
+	// Whether the latest response was late, or a request has been late since. Attempts are then not
+	// hedged, so that a cluster that is merely slow gets no additional load.
+	isSlow atomic.Bool
 
 	mu        sync.Mutex
 	schedules map[*session]*schedule
@@ -45,6 +57,7 @@ type renewer struct {
 type schedule struct {
 	ttl       time.Duration
 	renewed   time.Duration // when the last successful request was sent
+	attempted time.Duration // when the latest attempt started
 	batchFrom time.Duration // earliest time to join the renewal of another session
 	due       time.Duration
 	hasFailed bool // whether an attempt has failed since the last success
@@ -55,9 +68,13 @@ type schedule struct {
 // another session is due, so that both share one request.
 func (s *schedule) succeeded(sent time.Duration) {
 	s.renewed = max(s.renewed, sent)
-	s.batchFrom = s.renewed + s.ttl/6
-	s.due = s.renewed + s.ttl/3
 	s.hasFailed = false
+	// Leave the schedule to the latest attempt. If a late request caused both a retry and the next
+	// renewal, the requests to a slow cluster would multiply.
+	if sent >= s.attempted {
+		s.batchFrom = s.renewed + s.ttl/6
+		s.due = s.renewed + s.ttl/3
+	}
 }
 
 // retryAfter schedules a retry after a failure at the given time. The backoff prevents a busy loop
@@ -74,7 +91,7 @@ func newRenewer(c *cluster) *renewer {
 // add starts renewing a session, until it is lost or closed. sent is when the request that opened
 // or last renewed the session was sent.
 func (r *renewer) add(s *session, sent time.Duration) {
-	entry := &schedule{ttl: s.ttl}
+	entry := &schedule{ttl: s.ttl, attempted: sent}
 	entry.succeeded(sent)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -124,13 +141,19 @@ func (r *renewer) round() {
 		if r.node == nil {
 			r.node = r.cluster.pick()
 		}
+		hedges, failure := 0, started+timeout
+		if !r.isSlow.Load() {
+			// The hedged requests take up to another timeout.
+			hedges, failure = min(hedgesMax, int(timeout/hedgeInterval)), failure+timeout
+		}
 		for _, s := range sessions {
 			// Schedule the retry in advance, as if the attempt will time out. This keeps the next
 			// round from renewing the same sessions while the request is in flight.
-			r.schedules[s].retryAfter(started + timeout)
+			r.schedules[s].retryAfter(failure)
+			r.schedules[s].attempted = started
 		}
-		for chunk := range slices.Chunk(sessions, sessionsPerRequestMax) {
-			go r.attempt(r.node, chunk, timeout)
+		for _, batch := range batches(sessions) {
+			go r.attempt(r.node, batch, timeout, hedges)
 		}
 	}
 
@@ -142,52 +165,110 @@ func (r *renewer) round() {
 	r.wakeBy(next)
 }
 
+// A leaseCheck lists the leases that a renewal looks up in one session.
+type leaseCheck struct {
+	Held    []heldLease `json:"held,omitempty"`
+	Awaited string      `json:"awaited,omitempty"`
+}
+
+type heldLease struct {
+	Lock  string `json:"lock"`
+	Fence uint64 `json:"fence"`
+}
+
+// batches splits the sessions into groups that each fit into one request.
+func batches(sessions []*session) (groups [][]*session) {
+	first, total := 0, 0
+	for i, s := range sessions {
+		check, _ := json.Marshal(s.leaseCheck()) // cannot fail for this type
+		size := sessionBytes + len(check)
+		if total+size > requestBytesMax {
+			groups = append(groups, sessions[first:i])
+			first, total = i, 0
+		}
+		total += size
+	}
+	return append(groups, sessions[first:])
+}
+
 // A renewal is the result for one session in the response to a renewal request.
 type renewal struct {
 	Session     string
-	ExpiresInMS int64  `json:"expires_in_ms"`
-	Cause       string // why the session has ended
-	Error       string // why the session was not renewed, although it may still exist
-	Leases      *int   // number of leases in the session; omitted by older nodes
-	Revoked     []struct {
+	ExpiresInMS int64    `json:"expires_in_ms"`
+	Cause       string   // why the session has ended
+	Error       string   // why the session was not renewed, although it may still exist
+	Missing     []uint64 // the fencing tokens of the held leases that no longer exist
+	Granted     *struct {
+		lease
+		HoldEndsInMS *int64 `json:"hold_ends_in_ms"`
+	} // the lease on the awaited lock
+	Revoked []struct {
 		Reason   string
 		EndsInMS int64 `json:"ends_in_ms"`
 	}
 }
 
-// attempt sends one renewal request to n. If there is no response within timeout, it schedules a
-// retry on another node, but still applies the response if one arrives later.
-func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration) {
+// attempt sends a renewal request to n. If there is no response within timeout, it sends up to
+// hedges copies of the request and then schedules a retry, but still applies a response that
+// arrives later. The first successful response cancels the other requests.
+func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration, hedges int) {
+	started := now()
+	ctx, cancel := context.WithCancel(context.Background())
+	send := func(to *node) error {
+		err := r.send(ctx, to, sessions, timeout)
+		if err == nil {
+			cancel()
+		}
+		return err
+	}
+
+	late := time.AfterFunc(timeout, func() {
+		r.isSlow.Store(true)
+		r.avoid(n)
+		n.closeIdle()
+		// Make the next requests use new connections, whichever node they go to.
+		nodes := r.cluster.nodes
+		for _, other := range nodes {
+			other.renewals.CloseIdleConnections()
+		}
+		for i := 1; i <= hedges && ctx.Err() == nil; i++ {
+			go send(nodes[(slices.Index(nodes, n)+i)%len(nodes)])
+			interval := timeout / time.Duration(hedges)
+			sleep(ctx, interval/2+rand.N(interval/2))
+		}
+		if ctx.Err() == nil {
+			r.retry(n, sessions, started, errNoResponse)
+		}
+	})
+	// After the timeout, the timer's function handles the failure.
+	if err := send(n); late.Stop() && err != nil {
+		r.avoid(n)
+		r.retry(n, sessions, started, err)
+	}
+}
+
+// send sends one renewal request to n, and applies the result for each session.
+func (r *renewer) send(
+	ctx context.Context, n *node, sessions []*session, timeout time.Duration,
+) error {
 	ids := make([]string, len(sessions))
-	leases := make([]int, len(sessions))
+	checks := make([]leaseCheck, len(sessions))
 	for i, s := range sessions {
 		ids[i] = s.id
-		leases[i] = s.leases()
+		checks[i] = s.leaseCheck()
 	}
 	var response struct{ Sessions []renewal }
 	request := request{
 		kind: kindRenewal, method: "POST", path: "/v1/sessions/renew",
-		body: map[string]any{"sessions": ids}, result: &response,
+		body: map[string]any{"sessions": ids, "checks": checks}, result: &response,
 	}
 
 	started := now()
-	late := time.AfterFunc(timeout, func() {
-		n.closeIdle()
-		// Make the retry use a new connection, whichever node it goes to.
-		for _, other := range r.cluster.nodes {
-			other.renewals.CloseIdleConnections()
-		}
-		r.failed(n, sessions, started, errNoResponse)
-	})
-	err := r.cluster.attempt(context.Background(), n, &request)
-	beforeTimeout := late.Stop()
+	err := r.cluster.attempt(ctx, n, &request)
 	if err != nil {
-		// After the timeout, the timer has already handled the failure.
-		if beforeTimeout {
-			r.failed(n, sessions, started, err)
-		}
-		return
+		return err
 	}
+	r.isSlow.Store(now()-started >= timeout)
 
 	var refused []*session
 	r.mu.Lock()
@@ -196,26 +277,27 @@ func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration) {
 			refused = append(refused, s)
 			err = errors.New(result.Error)
 		} else if result.Session == s.id {
-			s.renewed(request.sent, leases[i], result)
+			s.renewed(request.sent, result)
 			if entry := r.schedules[s]; entry != nil {
 				entry.succeeded(request.sent)
+				r.wakeBy(entry.due)
 			}
 		}
 	}
 	r.mu.Unlock()
 
 	r.retry(n, refused, started, err)
+	return nil
 }
 
-// failed handles a failed attempt on n: it switches to another node and schedules a retry.
-func (r *renewer) failed(n *node, sessions []*session, started time.Duration, err error) {
+// avoid switches to another node after a failed attempt on n.
+func (r *renewer) avoid(n *node) {
 	r.cluster.avoid(n)
 	r.mu.Lock()
+	defer r.mu.Unlock()
 	if r.node == n {
 		r.node = nil
 	}
-	r.mu.Unlock()
-	r.retry(n, sessions, started, err)
 }
 
 // retry schedules another renewal of the sessions after a failed attempt that began at started. It

@@ -18,6 +18,8 @@ const listedMax = 100
 // noPeriod is the period of an ordinary release, after which the lock is free immediately.
 const noPeriod time.Duration = 0
 
+var errGrantedByRenewal = errors.New("a renewal has reported the grant")
+
 // A session is the client's view of a cluster session, which holds or waits for the locks of one
 // call.
 //
@@ -35,6 +37,9 @@ type session struct {
 	id     string
 	settings
 	removeFromLivenessFile func()
+	// The highest fencing token of the earlier calls that used this session. After a restore, a
+	// renewal can report one of their leases as granted.
+	released uint64
 
 	sessionSignals
 	closing sessionClosing
@@ -92,6 +97,9 @@ type sessionState struct {
 	fences map[string]uint64
 	// The indexes of the leases that have exactly one permit.
 	indexes map[string]int
+	// The lock that a request is waiting for, if any, and the function that cancels that request.
+	awaited string
+	endWait context.CancelCauseFunc
 	// The local deadline: when the session expires unless it is renewed. This and hardDeadline are
 	// values of now().
 	expires time.Duration
@@ -231,11 +239,30 @@ func (s *session) shorten(deadline time.Duration, cause error) {
 	}
 }
 
-// leases returns the number of leases that the client knows of.
-func (s *session) leases() int {
+// leaseCheck returns the leases that the next renewal looks up.
+func (s *session) leaseCheck() leaseCheck {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
-	return len(s.state.fences)
+	check := leaseCheck{Awaited: s.state.awaited}
+	for name, fence := range s.state.fences {
+		check.Held = append(check.Held, heldLease{name, fence})
+	}
+	return check
+}
+
+// awaitGrant makes renewals look up the named lock until stop is called. If a renewal reports the
+// grant, it records the lease and cancels the returned context with errGrantedByRenewal.
+func (s *session) awaitGrant(ctx context.Context, name string) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	s.state.mu.Lock()
+	defer s.state.mu.Unlock()
+	s.state.awaited, s.state.endWait = name, cancel
+	return ctx, func() {
+		cancel(nil)
+		s.state.mu.Lock()
+		defer s.state.mu.Unlock()
+		s.state.awaited, s.state.endWait = "", nil
+	}
 }
 
 // granted records the response to an acquire request that was sent at the given time. It does not
@@ -243,6 +270,11 @@ func (s *session) leases() int {
 func (s *session) granted(sent time.Duration, response grant) {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
+	s.addLeases(sent, response)
+}
+
+// addLeases implements granted. s.state.mu must be held.
+func (s *session) addLeases(sent time.Duration, response grant) {
 	for _, lease := range response.Leases {
 		s.state.fences[lease.Lock] = lease.Fence
 		if lease.Index != nil {
@@ -254,10 +286,8 @@ func (s *session) granted(sent time.Duration, response grant) {
 	}
 }
 
-// renewed applies the response to a renewal that was sent at the given time. leases is the number
-// of leases that the client knew of when it sent the request. If the cluster reports fewer, a lock
-// has been broken.
-func (s *session) renewed(sent time.Duration, leases int, response renewal) {
+// renewed applies the response to a renewal that was sent at the given time.
+func (s *session) renewed(sent time.Duration, response renewal) {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 
@@ -292,10 +322,14 @@ func (s *session) renewed(sent time.Duration, leases int, response renewal) {
 		s.end(fmt.Errorf("%w: %w", ErrLost, errEndedByOperator))
 	case response.Cause != "":
 		s.end(fmt.Errorf("%w: the session ended: %s", ErrLost, response.Cause))
-	case response.Leases != nil && *response.Leases < leases:
+	case len(response.Missing) > 0:
 		s.end(errBroken)
 	default:
 		s.state.expires = max(s.state.expires, localDeadline(sent, response.ExpiresInMS))
+		if it := response.Granted; it != nil && it.Lock == s.state.awaited && it.Fence > s.released {
+			s.addLeases(sent, grant{Leases: []lease{it.lease}, HoldEndsInMS: it.HoldEndsInMS})
+			s.state.endWait(errGrantedByRenewal)
+		}
 	}
 }
 

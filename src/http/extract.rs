@@ -154,9 +154,11 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Api> for Json<T> {
         }
 
         // Renewals use a separate lane, so that they do not wait behind other large bodies.
-        let lane = match parts.uri.path() {
-            route::SESSIONS_RENEW => Lane::HighPriority,
-            _ => Lane::Bodies,
+        let path = parts.uri.path();
+        let lane = if path.starts_with(route::SESSIONS) && path.ends_with("/renew") {
+            Lane::HighPriority
+        } else {
+            Lane::Bodies
         };
         let parsed = if body.len() > LARGE_BYTES {
             Box::pin(budget.compute(lane, move || parse(&body))).await

@@ -18,6 +18,7 @@ pub fn body(input: &[u8]) {
     let _ = parse::<wire::DrainMember>(input);
     let _ = parse::<wire::InitCluster>(input);
     let _ = parse::<wire::JoinRing>(input);
+    let _ = parse::<wire::LeaseCheck>(input);
     let _ = parse::<wire::OpenSession>(input);
     let _ = parse::<wire::Release>(input);
     let _ = parse::<wire::RenewSessions>(input);

@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
 use lockring_core::{
-    Close, CloseCause, ClusterTime, EndSession, NewSession, Op, Outcome, Owner, Refusal, Renewal,
-    RevokedLease, SessionId, limits,
+    Close, CloseCause, ClusterTime, EndSession, Fence, NewSession, Op, Outcome, Owner, Refusal,
+    Renewal, RevokedLease, SessionId, limits,
 };
 
 use super::check::within;
@@ -23,6 +23,10 @@ use crate::service::{RenewedSession, Service, new_session_id, outcome, session_p
 /// The limit is small because a page can contain 1,000 rows, and each lock name can be 512 bytes
 /// long.
 const ROW_LOCKS_MAX: usize = 3;
+
+/// The maximum number of `granted` leases in the response to a renewal, each of which takes a
+/// linear search. The client learns of the others from a later renewal.
+const GRANTED_MAX: usize = 1_000;
 
 /// Open a session
 ///
@@ -88,10 +92,11 @@ pub(super) fn new_session(
 /// its `max_hold_ms`. The response does not cover any other locks that you acquired in the session.
 ///
 /// If you opened the session explicitly, status 200 means only that the session is alive. A lease
-/// can be broken, be revoked or reach its `max_hold_ms` while the session continues. Check `leases`
-/// and `revoked` in the response, and observe the `hold_ends_in_ms` of each grant.
+/// can be broken, be revoked or reach its `max_hold_ms` while the session continues. List your
+/// leases in `held`, check `missing` and `revoked` in the response, and observe the
+/// `hold_ends_in_ms` of each grant.
 #[utoipa::path(
-    post, path = route::SESSION_RENEW, tag = "locks",
+    post, path = route::SESSION_RENEW, tag = "locks", request_body = wire::LeaseCheck,
     responses(
         (status = 200, body = wire::Renewed, description = "The session was renewed."),
         error_sets::SessionWriteErrors
@@ -102,9 +107,10 @@ pub(super) async fn renew_session(
     // The idempotency key is validated but not used, because a renewal is always safe to retry.
     _: RequestKey,
     Path(session): Path<SessionId>,
-    _: Json<NoFields>,
+    Json(check): Json<wire::LeaseCheck>,
 ) -> Result<Success, ApiError> {
     let started = Instant::now();
+    let _charge = caller.budget.charge(memory_of(&check));
     let mut response = caller.renew(&[session]).await?;
     // The result is `None` if the session was opened with a different access token.
     let renewed = response.body[0]
@@ -120,13 +126,52 @@ pub(super) async fn renew_session(
     service.confirm_renewal(session, started.elapsed()).await?;
 
     Ok(Success::render(renewed, |(deadline, renewed), _| {
+        let (missing, granted) = look_up(service, session, check);
         let now = service.now();
         wire::Renewed {
             expires_in_ms: deadline.ms_left(now),
             leases: renewed.leases,
+            missing,
+            granted,
             revoked: revoked_to_wire(renewed.revoked, now),
         }
     }))
+}
+
+/// Returns the held leases of `check` that the session does not hold, and the session's lease on
+/// the awaited lock.
+///
+/// Call this only after a renewal. This node has then applied the renewal, so its state includes
+/// every grant that the client had received before it sent the request.
+fn look_up(
+    service: &Service,
+    session: SessionId,
+    check: wire::LeaseCheck,
+) -> (Vec<Fence>, Option<wire::GrantedLease>) {
+    let missing = check
+        .held
+        .iter()
+        .filter(|held| !service.view(|machine| machine.holds(session, &held.lock, held.fence)))
+        .map(|held| held.fence)
+        .collect();
+    let granted = check.awaited.and_then(|lock| {
+        let grant = service.view(|machine| machine.lease(session, &lock))?;
+        Some(wire::GrantedLease {
+            lock,
+            mode: grant.mode,
+            index: grant.index,
+            fence: grant.fence,
+            hold_ends_in_ms: grant.hold_until.map(|until| until.ms_since(service.now())),
+        })
+    });
+    (missing, granted)
+}
+
+/// Returns the approximate number of bytes that a check occupies while its renewal is in flight.
+fn memory_of(check: &wire::LeaseCheck) -> usize {
+    let held = check.held.iter().map(|held| &held.lock);
+    let names = held.chain(&check.awaited).map(|lock| lock.as_str().len());
+    size_of_val(check) + size_of_val(&*check.held) + names.sum::<usize>()
 }
 
 fn revoked_to_wire(leases: Vec<RevokedLease>, now: ClusterTime) -> Vec<wire::RevokedLease> {
@@ -170,16 +215,31 @@ pub(super) async fn renew_sessions(
         return Err(ApiError::invalid("sessions", value, bound));
     }
 
+    if body.checks.len() > count {
+        let value = format!("{} entries", body.checks.len());
+        let bound = "at most one entry for each session";
+        return Err(ApiError::invalid("checks", value, bound));
+    }
+
+    let _charge = caller
+        .budget
+        .charge(body.checks.iter().map(memory_of).sum());
     let response = caller.renew(&body.sessions).await?;
     let now = caller.service.now();
 
+    let mut checks = body.checks.into_iter();
+    let mut grants = 0;
     let row = |(session, renewed): (_, Option<RenewedSession>)| {
+        let mut check = checks.next().unwrap_or_default();
+        check.awaited.take_if(|_| grants == GRANTED_MAX);
         // There is no result if the session was opened with a different access token.
         let Some(renewed) = renewed else {
             return wire::SessionRenewal {
                 session,
                 expires_in_ms: Some(0),
                 leases: 0,
+                missing: Vec::new(),
+                granted: None,
                 revoked: Vec::new(),
                 cause: None,
                 error: Some(wire::ErrorCode::Forbidden),
@@ -190,10 +250,14 @@ pub(super) async fn renew_sessions(
             Renewal::Until(deadline) => (deadline.ms_left(now), None),
             Renewal::Gone(cause) => (None, Some(cause)),
         };
+        let (missing, granted) = look_up(&caller.service, session, check);
+        grants += usize::from(granted.is_some());
         wire::SessionRenewal {
             session,
             expires_in_ms,
             leases: renewed.leases,
+            missing,
+            granted,
             revoked: revoked_to_wire(renewed.revoked, now),
             cause,
             error: None,

@@ -145,7 +145,12 @@ def renewal_is_answered_after_release(cluster):
             is_late.set()
             may_arrive.wait(SOON)
             # As if the release had overtaken the renewal, too.
-            return data.replace(b'"leases":1', b'"leases":0')
+            missing = b'"leases":0,"missing":[%d]' % old.fence
+            longer = len(missing) - len(b'"leases":1')
+            data = re.sub(
+                rb"(?<=content-length: )\d+", lambda n: b"%d" % (int(n[0]) + longer), data
+            )
+            return data.replace(b'"leases":1', missing)
         return data
 
     program = cluster.start_program([cluster.start_balancer(delay).url])
@@ -158,6 +163,28 @@ def renewal_is_answered_after_release(cluster):
     time.sleep(1)
     assert lock.is_valid() and ("revoked", lock.id) not in program.answers
     lock.release()
+
+
+def session_holds_another_lease(cluster):
+    """Another lease in the holder's session is no loss, and hides none, as after a restore."""
+    sessions = []
+
+    def find_session(data):
+        sessions.extend(re.findall(rb'"session":"(\w{32})"', data))
+        return data
+
+    def acquire(name):
+        cluster.get(f"/v1/locks/{name}/acquire", b'{"session": "%s"}' % sessions[0])
+
+    balancer = cluster.start_balancer(find_session)
+    lock = cluster.start_program([balancer.url]).lock("a", ttl_ms=6_000)
+    acquire("b")
+    time.sleep(3)
+    assert lock.is_valid()
+    cluster.take_away("a", "break")
+    acquire("a")
+    lock.wait_for_loss()
+    lock.run("release")
 
 
 def reused_session_is_renewed(cluster):

@@ -8,7 +8,7 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from program import LONG_TTL, until
+from program import LONG_TTL, SOON, until
 
 
 def connections_are_forgotten(cluster):
@@ -66,17 +66,72 @@ def node_behind_balancer_is_cut_off(cluster):
         wait.release()
 
 
-def answers_are_late(cluster):
-    """A holder keeps its lock while each renewal takes longer than the client waits for it."""
+def node_behind_balancer_is_frozen(cluster):
+    """A holder with one address keeps its lock if seven renewals in a row reach a frozen node."""
+    to_freeze = []
+    is_over = threading.Event()
 
-    def delay(data):
-        time.sleep(1.5 if b"/renew " in data else 0)
+    def freeze(data):
+        if b"/renew " in data and to_freeze and to_freeze.pop():
+            is_over.wait(SOON)
+            return b""
         return data
 
-    lock = cluster.start_program([cluster.start_balancer(delay).url]).lock("a", ttl_ms=6_000)
-    time.sleep(14)
-    assert lock.is_valid()
+    lock = cluster.start_program([cluster.start_balancer(freeze).url]).lock("a", ttl_ms=10_000)
+    time.sleep(1)  # Some clients renew immediately, in order to open the connection.
+    to_freeze += [True] * 7
+    time.sleep(11)
+    is_over.set()
+    assert lock.is_valid() and not to_freeze
     lock.release()
+
+
+def waiting_request_is_stuck(cluster):
+    """A waiter gets its lock although its request is stuck and other connections are healthy."""
+    is_over = threading.Event()
+
+    def freeze(data):
+        # Only the response to an acquire request has both fields.
+        if b'"mode"' in data and b'"replayed"' in data:
+            is_over.wait(2 * SOON)
+        return data
+
+    lock = cluster.start_program().lock("a", permits=[1, 1], ttl_ms=LONG_TTL)
+    program = cluster.start_program([cluster.start_balancer(freeze).url])
+    wait = program.wait_for("a", permits=[1, 1], ttl_ms=10_000)
+    lock.release()
+    wait.granted()
+    is_over.set()
+    time.sleep(1)  # The node now finds that the waiting request was abandoned.
+    assert wait.answer()["index"] == 0 and wait.is_valid() and cluster.fences("a") == [wait.fence]
+    wait.release()
+
+
+def answers_are_late(cluster):
+    """A holder keeps its lock while each renewal is late, and stops hedging its renewals."""
+    renewals = []
+
+    def delay(data):
+        if b"/renew " in data:
+            renewals.append(data)
+            time.sleep(2.5)
+        return data
+
+    lock = cluster.start_program([cluster.start_balancer(delay).url]).lock("a", ttl_ms=9_000)
+    time.sleep(20)
+    # Each round takes at least 2.5 s, and has one retry. Only the first round is hedged.
+    assert lock.is_valid() and len(renewals) <= 2 * 9 + 8, len(renewals)
+    lock.release()
+
+
+def names_are_long(cluster):
+    """A program keeps locks whose names do not fit into one renewal request."""
+    program = cluster.start_program()
+    groups = [[f"{group}-{nth:n<500}" for nth in range(128)] for group in range(20)]
+    locks = [program.lock(first, others=others, ttl_ms=10_000) for first, *others in groups]
+    time.sleep(11)
+    assert all(lock.is_valid() for lock in locks)
+    program.run("close")
 
 
 def program_blocks(cluster):

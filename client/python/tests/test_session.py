@@ -107,9 +107,9 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         revoked = [{"lock": "a", "fence": 1, "ends_in_ms": 0, "reason": "why"}]
 
         async def renew() -> None:
-            session.apply(boot_time(), {"a": 1}, {**self.row(), "revoked": revoked})
+            session.apply(boot_time(), {**self.row(), "missing": [1], "revoked": revoked})
             session.add([{"lock": "a", "fence": 2}])
-            session.apply(boot_time(), {"a": 1}, {**self.row(), "revoked": revoked})
+            session.apply(boot_time(), {**self.row(), "missing": [1], "revoked": revoked})
 
         await Call(renew())
         self.assertTrue(session.remaining() > 0.0 and not session.revoked.is_set())
@@ -127,7 +127,7 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
             mock.patch("lockring._session.boot_time", self.clock),
             mock.patch("lockring._renewer.boot_time", self.clock),
             mock.patch("lockring._renewer._CHECK_INTERVAL", 0.01),
-            mock.patch("lockring._renewer._SESSIONS_PER_REQUEST", 3),
+            mock.patch("lockring._renewer._REQUEST_BYTES_MAX", 3 * 150),
         ):
             for ttl in (LONG, LONG, LONG, LONG * 2, LONG * 10):
                 await self.open(ttl)
@@ -141,8 +141,8 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
 
         async def renew() -> None:
             lease = {"lock": "a", "fence": 1, "ends_in_ms": 100, "reason": "why"}
-            session.apply(boot_time(), {}, {**row, "revoked": [lease]})
-            session.apply(boot_time(), {}, row)
+            session.apply(boot_time(), {**row, "revoked": [lease]})
+            session.apply(boot_time(), row)
             # The grant arrives last.
             session.add([{"lock": "a", "fence": 1}])
 
@@ -152,17 +152,23 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(session.revoked.reason, "why")
         self.assertEqual(session.lost.reason, "the lease was revoked: why")
 
-    async def test_only_leases_that_were_known_before_and_after_a_renewal_are_missed(self) -> None:
+    async def test_renewal_delivers_no_grant_of_an_earlier_acquisition(self) -> None:
         session = await self.open(LONG)
 
-        async def is_kept(before: dict[str, int], after: dict[str, int]) -> bool:
-            session.fences = after
-            session.apply(boot_time(), before, self.row())
-            return not session.lost.is_set()
+        async def wait() -> Response:
+            async def request() -> Response:
+                for fence in (1, 2):
+                    granted = {"lock": "a", "fence": fence}
+                    session.apply(boot_time(), {**self.row(), "granted": granted})
+                return await asyncio.Future()
 
-        self.assertTrue(await Call(is_kept({}, {"a": 1})))
-        self.assertTrue(await Call(is_kept({"a": 1}, {})))
-        self.assertFalse(await Call(is_kept({"a": 1}, {"a": 1})))
+            session.add([{"lock": "a", "fence": 1}])
+            session.detach()
+            session.is_reusable = True
+            return await session.wait_for("a", request())
+
+        self.assertEqual((await Call(wait())).body["fence"], 2)
+        self.assertFalse(session.is_reusable)
 
 
 if __name__ == "__main__":

@@ -72,6 +72,17 @@ pub(super) struct AcquiredLeases {
     pub(super) is_in_doubt: bool,
 }
 
+impl AcquiredLeases {
+    /// Records a grant from the response to a request that was sent at `sent`.
+    fn add(&mut self, sent: BootTime, grant: impl Grant) {
+        let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
+        let hold_end = hold.map_or(BootTime::NEVER, |hold| countdown_end(sent, hold));
+        let leases = grant.into_leases();
+        self.validity.grant(&leases, hold_end);
+        self.leases.extend(leases);
+    }
+}
+
 impl Acquisition {
     pub(super) fn transport(&self) -> &Arc<Transport> {
         &self.pool.sessions.transport
@@ -320,9 +331,16 @@ impl Acquisition {
                 Box::pin(self.log_holder(want.lock.to_string())).await;
                 std::future::pending().await
             };
+            let validity = acquired.validity.clone();
             tokio::select! {
                 biased;
                 result = self.request_one(acquired, want, wait) => result?,
+                // The request may be stuck at a frozen node, which the health checks cannot detect
+                // behind a load balancer.
+                (sent, lease) = validity.granted_by_renewal(&want.lock), if !wait.is_zero() => {
+                    acquired.is_in_doubt = true;
+                    acquired.add(sent, lease);
+                }
                 () = log_long_wait, if wait > LONG_WAIT => {}
             }
         }
@@ -375,12 +393,7 @@ impl Acquisition {
         let granted = self.transport().acquire::<G>(&mut request, wait).await;
         acquired.is_in_doubt |= request.is_in_doubt;
         let (sent, grant) = granted?;
-
-        let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
-        let hold_end = hold.map_or(BootTime::NEVER, |hold| countdown_end(sent, hold));
-        let leases = grant.into_leases();
-        acquired.validity.grant(leases.len(), hold_end);
-        acquired.leases.extend(leases);
+        acquired.add(sent, grant);
         Ok(())
     }
 

@@ -18,13 +18,14 @@ use std::sync::Mutex;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use lockring_core::LockName;
 use tokio::sync::Notify;
 
 use crate::countdown::{BootTime, countdown_end, sleep_until};
 use crate::error::LostCause;
 use crate::locked;
 use crate::session::LockSession;
-use crate::wire::Wants;
+use crate::wire::{GrantedLease, HeldLease, LeaseCheck, LeaseRow, Wants};
 
 /// An operator's request to release a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,10 +52,10 @@ struct State {
     lease_end: BootTime,
     /// The operator's reason, if one of the leases has been revoked.
     revoked: Option<String>,
-    /// The number of leases that were granted.
-    lease_count: usize,
-    /// When the last grant arrived.
-    granted_at: BootTime,
+    /// The leases that were granted, and the lock that the acquisition is waiting for.
+    check: LeaseCheck,
+    /// The lease on the awaited lock if a renewal has reported it, and when that renewal was sent.
+    reported: Option<(BootTime, Box<GrantedLease>)>,
     /// The cause of a loss that occurred before either deadline, such as a broken lock.
     lost: Option<LostCause>,
 }
@@ -88,8 +89,8 @@ impl Validity {
             session_end,
             lease_end: BootTime::NEVER,
             revoked: None,
-            lease_count: 0,
-            granted_at: BootTime::NEVER,
+            check: LeaseCheck::default(),
+            reported: None,
             lost: None,
         });
         let changed = Notify::new();
@@ -125,12 +126,28 @@ impl Validity {
         .await
     }
 
-    /// Records that `leases` more leases were granted, and that their maximum hold time runs out at
-    /// `end`.
-    pub(super) fn grant(&self, leases: usize, end: BootTime) {
+    /// Makes renewals look up `lock`, and waits until one of them reports that it was granted.
+    /// Returns when that renewal was sent, and the lease.
+    pub(super) async fn granted_by_renewal(&self, lock: &LockName) -> (BootTime, GrantedLease) {
+        self.update(|state| state.check.awaited = Some(lock.clone()));
+        self.wait_for_state(|state| {
+            let (sent, lease) = state.reported.as_ref()?;
+            (lease.lock == *lock).then(|| (*sent, (**lease).clone()))
+        })
+        .await
+    }
+
+    /// Records that `leases` were granted, and that their maximum hold time runs out at `end`.
+    pub(super) fn grant(&self, leases: &[LeaseRow], end: BootTime) {
         self.update(|state| {
-            state.lease_count += leases;
-            state.granted_at = BootTime::now();
+            state.check.awaited = None;
+            state
+                .check
+                .held
+                .extend(leases.iter().map(|lease| HeldLease {
+                    lock: lease.lock.clone(),
+                    fence: lease.fence,
+                }));
             state.lease_end = state.lease_end.min(end);
         });
     }
@@ -157,7 +174,11 @@ impl Validity {
                 self.changed.notify_waiters();
                 return cause;
             }
-            let end = locked(&self.state).end();
+            let (end, check) = {
+                let state = locked(&self.state);
+                (state.end(), state.check.clone())
+            };
+            session.registration.set_check(check);
             tokio::select! {
                 biased;
                 () = changed => {}
@@ -174,22 +195,24 @@ impl Validity {
             Ok(response) => (response.sent, response.body),
             Err(cause) => return self.lose(cause),
         };
+        let is_current = |fence| session.released.is_none_or(|released| fence > released);
         for lease in &renewed.revoked {
             // Ignore revocations of other leases. The command that `lockring exec` runs can acquire
             // additional locks in this session, and a late response can list a lease from an
             // earlier acquisition.
             let is_wanted = wants.iter().any(|want| want.lock == lease.lock);
-            let is_current = session.released.is_none_or(|fence| lease.fence > fence);
-            if is_wanted && is_current {
+            if is_wanted && is_current(lease.fence) {
                 self.revoke(lease.reason.as_str(), sent, lease.ends_in_ms);
             }
         }
         self.update(|state| {
             state.session_end = session.session.end;
-            // If the session has fewer leases than were granted, a lock was broken. The count is
-            // meaningful only if the renewal was sent after the last grant arrived.
-            if state.granted_at < sent && state.lease_count > renewed.leases as usize {
+            let held = &state.check.held;
+            if held.iter().any(|it| renewed.missing.contains(&it.fence)) {
                 state.lost = Some(LostCause::Broken { reason: None });
+            }
+            if let Some(lease) = renewed.granted.filter(|lease| is_current(lease.fence)) {
+                state.reported = Some((sent, Box::new(lease)));
             }
         });
     }

@@ -42,7 +42,7 @@ const NOT_ADMITTED_MESSAGE: &str =
 #[derive(Debug)]
 pub(crate) struct LockSession {
     pub(crate) session: Session,
-    registration: Registration,
+    pub(crate) registration: Registration,
     /// The fencing token of the last lease that this session released. Any lease of the session
     /// with a higher token belongs to the current acquisition.
     pub(crate) released: Option<Fence>,

@@ -3,9 +3,9 @@
 //! - A session is due for renewal after a third of its TTL. It then starts a *round*, which also
 //!   renews every other session in the group for which a sixth of the TTL has passed.
 //! - Renewals use a dedicated connection pool, so they never queue behind other requests.
-//! - Requests are hedged: if a response is late, another attempt starts on a new connection to the
-//!   next server. The first attempt remains in flight, because a late response still extends the
-//!   local deadline, counted from when that attempt was sent.
+//! - Requests are hedged: if a response is late, copies of the request follow in quick succession,
+//!   each on a new connection. The first request remains in flight, because a late response still
+//!   extends the local deadline, counted from when that request was sent.
 //!
 //! There is no central renewal task. Whichever session first becomes due starts the round, on the
 //! runtime that polls that session. All lock sessions form one group, which runs on the client's
@@ -13,14 +13,16 @@
 //! application's runtime, so that the member loses its slots if that runtime hangs.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockring_core::SessionId;
-use lockring_core::limits::SESSIONS_PER_REQUEST_MAX;
+use lockring_core::limits::{BODY_BYTES_MAX, SESSIONS_PER_REQUEST_MAX};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::countdown::{BootTime, countdown_start, sleep_until};
@@ -32,7 +34,8 @@ use crate::transport::connection::Method;
 use crate::transport::endpoints::Server;
 use crate::transport::request::{Pool, to_json};
 use crate::transport::result::{TimedResponse, from_json, timed_out};
-use crate::wire::{Certainty, Problem, RenewSessions, Renewed, SessionsRenewed, route};
+use crate::transport::retry::jittered;
+use crate::wire::{Certainty, LeaseCheck, Problem, RenewSessions, Renewed, SessionsRenewed, route};
 
 /// The maximum delay before retrying a failed renewal. The delay is short because the cluster
 /// elects a new leader within a second.
@@ -42,12 +45,20 @@ const LATE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of unread results per session. It is safe to drop additional results, because
 /// later renewals report the same information.
 const UNREAD_MAX: usize = 8;
+/// The bytes that a session counts toward the size limit of a request, in addition to its check.
+/// The value is high enough that a request also stays within the limit on the number of sessions.
+const SESSION_BYTES: usize = BODY_BYTES_MAX / SESSIONS_PER_REQUEST_MAX;
 /// A session starts a round once its TTL divided by this value has passed since its last renewal.
 const DUE_DIVISOR: u32 = 3;
 /// A session joins another session's round once its TTL divided by this value has passed.
 const ELIGIBLE_DIVISOR: u32 = 6;
 /// A round's hedge delay is its shortest TTL divided by this value, up to the attempt timeout.
 const HEDGE_DIVISOR: u32 = 6;
+/// The maximum number of hedged requests for one late request. If each request reaches a frozen
+/// node with a probability of one third, all of them do so in one case out of 6,561.
+const HEDGES_MAX: u32 = 8;
+/// An attempt sends at most one hedged request for each such interval in its hedge delay.
+const HEDGE_INTERVAL: Duration = Duration::from_millis(100);
 /// A session's retry delay is its TTL divided by this value, up to [`RETRY_DELAY_MAX`].
 const RETRY_DIVISOR: u32 = 24;
 
@@ -61,6 +72,9 @@ pub(crate) struct RenewalGroup {
     schedules: Mutex<BTreeMap<SessionId, Schedule>>,
     /// When the last round started, in the format of [`BootTime::nanos`].
     last_round: AtomicU64,
+    /// Whether the latest response arrived in time, and no request has been late since. Only then
+    /// is an attempt hedged, so that a cluster that is merely slow gets no additional load.
+    is_prompt: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -72,8 +86,11 @@ struct Schedule {
     due_at: BootTime,
     /// When the last successful renewal was sent.
     renewed_at: BootTime,
+    /// When the latest attempt started.
+    attempted_at: BootTime,
     /// Whether an attempt has failed since the last success. Only the first failure is logged.
     has_failed: bool,
+    check: LeaseCheck,
     results: mpsc::Sender<Box<RenewalResult>>,
 }
 
@@ -86,6 +103,13 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
+    /// Sets the leases that subsequent renewals look up.
+    pub(crate) fn set_check(&self, check: LeaseCheck) {
+        if let Some(schedule) = locked(&self.group.schedules).get_mut(&self.session) {
+            schedule.check = check;
+        }
+    }
+
     /// Waits for the result of the next renewal attempt, starting a round whenever the session is
     /// due. If the result is an error, [`Error::session_lost`] reports whether the session has
     /// ended.
@@ -117,6 +141,7 @@ impl RenewalGroup {
             transport: transport.clone(),
             schedules: Mutex::default(),
             last_round: AtomicU64::new(0),
+            is_prompt: AtomicBool::new(true),
         })
     }
 
@@ -134,7 +159,9 @@ impl RenewalGroup {
             eligible_at: sent,
             due_at: sent,
             renewed_at: sent,
+            attempted_at: sent,
             has_failed: false,
+            check: LeaseCheck::default(),
             results: sender,
         };
         schedule.succeeded(sent);
@@ -149,7 +176,6 @@ impl RenewalGroup {
     /// Starts renewal attempts for all sessions that are eligible.
     fn start_round(self: &Arc<Self>) {
         let now = BootTime::now();
-        let mut sessions = Vec::new();
         let mut schedules = locked(&self.schedules);
         self.last_round.store(now.nanos(), Relaxed);
 
@@ -162,55 +188,109 @@ impl RenewalGroup {
             .unwrap_or_default();
         let hedge_delay = (shortest_ttl / HEDGE_DIVISOR).min(self.transport.timeouts.attempt);
 
+        let hedges = if self.is_prompt.load(Relaxed) {
+            (1..=HEDGES_MAX).rfind(|count| HEDGE_INTERVAL * *count <= hedge_delay)
+        } else {
+            None
+        };
+        // The hedged requests take up to another hedge delay.
+        let fails_at = now.plus(hedge_delay * hedges.map_or(1, |_| 2));
+
+        let mut batches = vec![RenewSessions::default()];
+        let mut bytes = 0;
         for (session, schedule) in schedules
             .iter_mut()
             .filter(|(_, schedule)| is_eligible(schedule))
         {
-            // Schedule the hedged attempt in advance. A successful response replaces this schedule.
-            schedule.schedule_retry(now.plus(hedge_delay));
-            sessions.push(*session);
+            // Schedule the retry in advance. A successful response replaces this schedule.
+            schedule.schedule_retry(fails_at);
+            schedule.attempted_at = now;
+            let size = SESSION_BYTES + to_json(&schedule.check).len();
+            if bytes + size > BODY_BYTES_MAX {
+                batches.push(RenewSessions::default());
+                bytes = 0;
+            }
+            bytes += size;
+            let batch = batches.last_mut().expect("the list starts with one batch");
+            batch.sessions.push(*session);
+            batch.checks.push(schedule.check.clone());
         }
 
-        for sessions in sessions.chunks(SESSIONS_PER_REQUEST_MAX) {
-            // The task needs no handle, because it runs for at most `hedge_delay` plus
+        for batch in batches.into_iter().filter(|it| !it.sessions.is_empty()) {
+            // The task needs no handle, because it runs for at most two hedge delays plus
             // `LATE_RESPONSE_TIMEOUT`.
-            tokio::spawn(self.clone().attempt_renewal(sessions.to_vec(), hedge_delay));
+            let hedges = hedges.unwrap_or(0);
+            tokio::spawn(self.clone().attempt(Arc::new(batch), hedge_delay, hedges));
         }
     }
 
-    /// Makes one renewal attempt and records the results. An attempt that exceeds `hedge_delay` is
-    /// recorded as failed, but a late response is still used.
-    async fn attempt_renewal(self: Arc<Self>, sessions: Vec<SessionId>, hedge_delay: Duration) {
+    /// Makes one renewal attempt and records the results.
+    ///
+    /// If there is no response within `hedge_delay`, up to `hedges` copies of the request follow.
+    /// After that, the attempt is recorded as failed, but a late response is still used. The first
+    /// successful response cancels the other requests.
+    async fn attempt(
+        self: Arc<Self>,
+        batch: Arc<RenewSessions>,
+        hedge_delay: Duration,
+        hedges: u32,
+    ) {
         let endpoints = &self.transport.endpoints;
+        let sessions = &batch.sessions;
         let started = BootTime::now();
         let server = endpoints.pick();
-        let mut request = pin!(self.renew_at(&server, &sessions));
-        let error = match timeout(hedge_delay, &mut request).await {
-            Ok(Ok(results)) => return self.record_results(&sessions, started, results),
-            Ok(Err(error)) => error,
-            Err(_) => {
-                endpoints.failed(&server);
-                let error = timed_out(&server, hedge_delay);
-                self.record_failure(&sessions, started, &error);
-                if let Ok(Ok(results)) = timeout(LATE_RESPONSE_TIMEOUT, request).await {
-                    self.record_results(&sessions, started, results);
-                }
-                return;
+        let send = |server: Arc<Server>| {
+            let (group, batch) = (self.clone(), batch.clone());
+            async move {
+                let sent = BootTime::now();
+                let results = group.renew_at(&server, &batch).await?;
+                let is_prompt = sent.until(BootTime::now()) < hedge_delay;
+                group.is_prompt.store(is_prompt, Relaxed);
+                Ok(results)
             }
         };
 
-        match error {
-            Error::Refused { .. } => endpoints.skip(&server),
-            _ => endpoints.failed(&server),
+        let mut first = pin!(send(server.clone()));
+        match timeout(hedge_delay, &mut first).await {
+            Ok(Ok(results)) => return self.record_results(sessions, started, results),
+            Ok(Err(error)) => {
+                match error {
+                    Error::Refused { .. } => endpoints.skip(&server),
+                    _ => endpoints.failed(&server),
+                }
+                return self.record_failure(sessions, started, &error);
+            }
+            Err(_) => endpoints.failed(&server),
         }
-        self.record_failure(&sessions, started, &error);
+        self.is_prompt.store(false, Relaxed);
+
+        let hedge = async {
+            // Dropping the set cancels its requests.
+            let mut requests = JoinSet::new();
+            for nth in 0..hedges {
+                requests.spawn(send(endpoints.pick_nth(nth as usize)));
+                let interval = jittered(hedge_delay / hedges);
+                if let Ok(results) = timeout(interval, first_success(&mut requests)).await {
+                    return Ok(results);
+                }
+            }
+            self.record_failure(sessions, started, &timed_out(&server, hedge_delay));
+            timeout(LATE_RESPONSE_TIMEOUT, first_success(&mut requests)).await
+        };
+        tokio::select! {
+            biased;
+            Ok(results) = first => self.record_results(sessions, started, results),
+            results = hedge => if let Ok(results) = results {
+                self.record_results(sessions, started, results);
+            }
+        }
     }
 
     /// Sends one renewal request to `server`, and returns a separate result for each session.
     async fn renew_at(
         &self,
         server: &Server,
-        sessions: &[SessionId],
+        batch: &RenewSessions,
     ) -> Result<Vec<RenewalResult>, Error> {
         let mut request = self
             .transport
@@ -222,8 +302,9 @@ impl RenewalGroup {
 
         // A single session uses its own endpoint. If that session has ended, the error is the
         // session's result, as in a batch, and not a failure of the request.
-        if let [session] = sessions {
+        if let ([session], [check]) = (&*batch.sessions, &*batch.checks) {
             request.path = route::renew(*session);
+            request.body = to_json(check);
             return match self
                 .transport
                 .send(server, &request, from_json, certainty)
@@ -234,8 +315,7 @@ impl RenewalGroup {
             };
         }
 
-        let sessions = sessions.to_vec();
-        request.body = to_json(&RenewSessions { sessions });
+        request.body = to_json(batch);
         let TimedResponse { sent, body } = self
             .transport
             .send::<SessionsRenewed>(server, &request, from_json, certainty)
@@ -254,6 +334,8 @@ impl RenewalGroup {
             let body = Renewed {
                 expires_in_ms: row.expires_in_ms,
                 leases: row.leases,
+                missing: row.missing,
+                granted: row.granted,
                 revoked: row.revoked,
             };
             Ok(TimedResponse { sent, body })
@@ -322,19 +404,33 @@ impl RenewalGroup {
     }
 }
 
+/// Waits until one of the requests succeeds. Never completes if all of them fail.
+async fn first_success<T: 'static>(requests: &mut JoinSet<Result<T, Error>>) -> T {
+    while let Some(joined) = requests.join_next().await {
+        if let Ok(Ok(value)) = joined {
+            return value;
+        }
+    }
+    pending().await
+}
+
 impl Schedule {
     fn succeeded(&mut self, sent: BootTime) {
         self.renewed_at = self.renewed_at.max(sent);
-        self.eligible_at = self.renewed_at.plus(self.ttl / ELIGIBLE_DIVISOR);
-        self.due_at = self.renewed_at.plus(self.ttl / DUE_DIVISOR);
         self.has_failed = false;
+        // Leave the schedule to the latest attempt. If a late request caused both a retry and the
+        // next renewal, the requests to a slow cluster would multiply.
+        if sent >= self.attempted_at {
+            self.eligible_at = self.renewed_at.plus(self.ttl / ELIGIBLE_DIVISOR);
+            self.due_at = self.renewed_at.plus(self.ttl / DUE_DIVISOR);
+        }
     }
 
     /// Schedules the next attempt for one retry delay after `fails_at`. The delay prevents a busy
     /// loop when attempts fail immediately.
     ///
     /// `fails_at` is the time at which the current attempt counts as failed. For an attempt that is
-    /// just starting, this time is in the future, at the end of the hedge delay.
+    /// just starting, this time is in the future.
     fn schedule_retry(&mut self, fails_at: BootTime) {
         self.eligible_at = fails_at;
         self.due_at = fails_at.plus(self.retry_delay());

@@ -177,7 +177,12 @@ pub(super) fn health() -> String {
 
 impl Cluster {
     /// The response for an outcome, or `None` for a queued request.
-    pub(super) fn answer(&self, outcome: &Outcome, replayed: bool) -> Option<String> {
+    pub(super) fn answer(
+        &self,
+        request: &Request,
+        outcome: &Outcome,
+        replayed: bool,
+    ) -> Option<String> {
         let clock = self.machine.clock();
         Some(match outcome {
             Outcome::Opened {
@@ -194,18 +199,14 @@ impl Cluster {
                 },
             ),
             Outcome::Renewed(rows) if rows.len() > 1 => {
-                let sessions = rows.iter().map(|row| self.renewal(*row)).collect();
+                let checks = request.body::<wire::RenewSessions>().checks;
+                let rows = rows.iter().zip(checks);
+                let sessions = rows.map(|(row, check)| self.renewal(*row, check)).collect();
                 response(200, &wire::SessionsRenewed { sessions })
             }
             Outcome::Renewed(rows) => match rows[0].1 {
-                Renewal::Until(until) => response(
-                    200,
-                    &wire::Renewed {
-                        expires_in_ms: until.ms_left(clock),
-                        leases: self.machine.leases_total(rows[0].0),
-                        revoked: self.revoked(rows[0].0),
-                    },
-                ),
+                // The response for one session consists of the same fields as a row of a batch.
+                Renewal::Until(_) => response(200, &self.renewal(rows[0], request.body())),
                 Renewal::Gone(cause) => gone(cause),
             },
             Outcome::Closed { .. } => response(
@@ -231,10 +232,12 @@ impl Cluster {
 
     pub(super) fn granted(&self, grant: &lockring_core::Grant, replayed: bool) -> String {
         let clock = self.machine.clock();
+        // The client uses a session for one lock at a time.
+        let lock = self.machine.locks_held_by(grant.session).next().cloned();
         response(
             200,
             &wire::Granted {
-                lock: LockName::parse("db").unwrap(),
+                lock: lock.unwrap_or_else(|| LockName::parse("db").unwrap()),
                 session: grant.session,
                 mode: wire::Mode::Exclusive,
                 index: None,
@@ -246,7 +249,28 @@ impl Cluster {
         )
     }
 
-    fn renewal(&self, (session, renewal): (SessionId, Renewal)) -> wire::SessionRenewal {
+    fn renewal(
+        &self,
+        (session, renewal): (SessionId, Renewal),
+        check: wire::LeaseCheck,
+    ) -> wire::SessionRenewal {
+        let fence_of = |lock| Some(self.machine.lease(session, lock)?.fence);
+        let missing = check
+            .held
+            .iter()
+            .filter(|it| fence_of(&it.lock) != Some(it.fence));
+        let granted = check.awaited.and_then(|lock| {
+            let grant = self.machine.lease(session, &lock)?;
+            Some(wire::GrantedLease {
+                lock,
+                mode: grant.mode,
+                index: grant.index,
+                fence: grant.fence,
+                hold_ends_in_ms: grant
+                    .hold_until
+                    .map(|end| end.ms_since(self.machine.clock())),
+            })
+        });
         let (expires_in_ms, cause) = match renewal {
             Renewal::Until(until) => (until.ms_left(self.machine.clock()), None),
             Renewal::Gone(cause) => (None, Some(cause)),
@@ -255,6 +279,8 @@ impl Cluster {
             session,
             expires_in_ms,
             leases: self.machine.leases_total(session),
+            missing: missing.map(|it| it.fence).collect(),
+            granted,
             revoked: self.revoked(session),
             cause,
             error: None,

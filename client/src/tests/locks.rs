@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use lockring_core::{Close, Op};
+use lockring_core::{Acquirer, Close, LockName, Op};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -57,6 +57,70 @@ async fn lease_without_renewals_is_lost_early_and_for_good() {
         sent("/release").is_empty(),
         "that would skip the lock delay"
     );
+}
+
+/// Regression test: after a restore, the session held an older lease, so the count was unchanged.
+#[tokio::test(start_paused = true)]
+async fn another_lease_of_the_session_neither_causes_nor_hides_a_loss() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    let acquire = |name| {
+        apply(Op::Acquire(lockring_core::Acquire {
+            by: Acquirer::Session(guard.session()),
+            lock: LockName::parse(name).unwrap(),
+            mode: Mode::Exclusive,
+            wait_ms: 0,
+            max_hold_ms: None,
+            value: String::new(),
+        }));
+    };
+    acquire("other");
+    guard.run(pass(20_000)).await.unwrap();
+    break_lock();
+    acquire("db");
+    let lost = timeout(4 * SECOND, guard.lost()).await;
+    assert_eq!(lost, Ok(LostCause::Broken { reason: None }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_learns_of_its_grant_from_a_renewal() {
+    let client = start();
+    let holder = client.lock("db").await.unwrap();
+    // The request joins the queue, but its node never responds. Health checks succeed.
+    inject(ALWAYS, "/acquire", Delay(1, 3_600_000));
+    let release = async {
+        pass(1_000).await;
+        holder.release().await.unwrap();
+    };
+    let (waiter, ()) = tokio::join!(async { client.lock("db").await.unwrap() }, release);
+    assert!(now_ms() < 3_400);
+
+    // The request could still arrive again, so its session must not be reused.
+    let session = waiter.session();
+    waiter.release().await.unwrap();
+    pass(10).await;
+    assert_eq!(sent(&session.to_string()).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_renewal_is_hedged_eight_times() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    inject(8, "/renew", Delay(3_600_000, 1));
+    pass(6_700).await;
+    assert!(guard.remaining() > 8 * SECOND);
+    assert_eq!(sent("/renew").len(), 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewals_of_a_slow_cluster_are_hedged_only_once() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    inject(ALWAYS, "/renew", Delay(1, 3_000));
+    guard.run(pass(60_000)).await.unwrap();
+    // Each of the 18 rounds has one retry.
+    let renewals = sent("/renew").len();
+    assert!(renewals <= 2 * 18 + 8, "{renewals}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -214,7 +214,7 @@ fn answer(request: &Request) -> String {
                 position: 0,
                 retry_after_ms: 0,
             };
-            let answer = cluster.answer(&reply.outcome, reply.replayed);
+            let answer = cluster.answer(request, &reply.outcome, reply.replayed);
             answer.unwrap_or_else(|| http::response(202, &queued))
         }
     })

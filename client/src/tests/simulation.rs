@@ -431,7 +431,10 @@ impl Simulation {
             }
         }
 
-        if let Some(answer) = self.cluster.answer(&reply.outcome, reply.replayed) {
+        if let Some(answer) = self
+            .cluster
+            .answer(&request, &reply.outcome, reply.replayed)
+        {
             self.answer(link, answer);
         }
     }

@@ -17,7 +17,7 @@ use super::result::TimedResponse;
 use crate::countdown::BootTime;
 use crate::error::Error;
 use crate::system;
-use crate::wire::{ErrorCode, Granted, GrantedAll, LeaseRow, POLL_WINDOW_MS, Queued};
+use crate::wire::{ErrorCode, Granted, GrantedAll, GrantedLease, LeaseRow, POLL_WINDOW_MS, Queued};
 
 /// The maximum time from the start of the request that joins the queue to the first long poll, even
 /// if the server asks for a longer delay.
@@ -49,6 +49,21 @@ pub(crate) trait Grant: DeserializeOwned {
 }
 
 impl Grant for Granted {
+    fn hold_ends_in_ms(&self) -> Option<u64> {
+        self.hold_ends_in_ms
+    }
+
+    fn into_leases(self) -> Vec<LeaseRow> {
+        vec![LeaseRow {
+            lock: self.lock,
+            mode: self.mode,
+            index: self.index,
+            fence: self.fence,
+        }]
+    }
+}
+
+impl Grant for GrantedLease {
     fn hold_ends_in_ms(&self) -> Option<u64> {
         self.hold_ends_in_ms
     }

@@ -206,6 +206,11 @@ impl Endpoints {
         locked(&self.state).servers[0].clone()
     }
 
+    /// Returns the server at this position in the order of preference, wrapping around at the end.
+    pub(crate) fn pick_nth(&self, position: usize) -> Arc<Server> {
+        locked(&self.state).servers[position % self.configured_count].clone()
+    }
+
     /// Makes `url` the preferred server, because `reporter` has reported it as the leader.
     ///
     /// The report is ignored if `url` is not a configured endpoint or has failed recently. It is

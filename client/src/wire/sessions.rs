@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use lockring_core::{
-    Fence, LeaseRow, LockName, Owner, Reason, SessionEndCause, SessionId, WaitRow,
+    Fence, LeaseRow, LockName, Mode, Owner, Reason, SessionEndCause, SessionId, WaitRow,
 };
 
 use super::{Consistency, ErrorCode};
@@ -53,6 +53,52 @@ pub struct Opened {
     pub replayed: bool,
 }
 
+/// The leases that a renewal looks up in its session. Every field is optional.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeaseCheck {
+    /// Leases that the client believes the session to hold. The response lists those that the
+    /// session does not hold in `missing`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<HeldLease>,
+    /// Name of a lock that the client is waiting for. If the session holds this lock, the response
+    /// contains the lease in `granted`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaited: Option<LockName>,
+}
+
+/// A lease that the client was granted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HeldLease {
+    /// Lock name.
+    pub lock: LockName,
+    /// Fencing token of the lease.
+    pub fence: Fence,
+}
+
+/// A lease that was granted while the client was waiting for the lock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct GrantedLease {
+    /// Lock name.
+    pub lock: LockName,
+    /// Mode of the lease.
+    pub mode: Mode,
+    /// Index of the lease's permit. Only set if the lease holds exactly one permit of a semaphore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<u32>,
+    /// Fencing token of the lease.
+    pub fence: Fence,
+    /// Milliseconds until the lease ends regardless of renewals. Only set if the lease has a
+    /// `max_hold_ms` or has been revoked. Count this time from the moment before you sent the
+    /// request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold_ends_in_ms: Option<u64>,
+}
+
 /// Response to a successful renewal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -62,10 +108,17 @@ pub struct Renewed {
     /// arrival of the response overestimates how long the session's leases are valid. If an acquire
     /// request opened the session, the value does not exceed the remaining time of that lease.
     pub expires_in_ms: Option<u64>,
-    /// Number of leases that the session holds. If this is fewer than the client held when it sent
-    /// the request, the client has lost a lease, for example because an operator broke the lock.
+    /// Number of leases that the session holds. The number does not show that the session still
+    /// holds a particular lease; use `missing` for that.
     #[serde(default)]
     pub leases: u32,
+    /// Fencing tokens of the leases in `held` that the session does not hold, for example because
+    /// an operator broke the lock or restored a backup. The client has lost these locks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<Fence>,
+    /// The session's lease on the `awaited` lock. Only set if the lock has been granted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub granted: Option<GrantedLease>,
     /// Leases of the session that an operator has revoked. Each ends at its own deadline regardless
     /// of renewals. Only renewal responses list revoked leases, so do not use any other response to
     /// extend the time for which you treat the session's locks as held.
@@ -89,12 +142,16 @@ pub struct RevokedLease {
 }
 
 /// Body of `POST /v1/sessions/renew`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RenewSessions {
     /// IDs of the sessions to renew.
     pub sessions: Vec<SessionId>,
+    /// The leases to look up, with one entry for each session, in the order of `sessions`. Sessions
+    /// beyond the end of this list are renewed without a lookup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<LeaseCheck>,
 }
 
 /// Response to a request that renews multiple sessions.
@@ -119,6 +176,13 @@ pub struct SessionRenewal {
     /// Number of leases that the session holds. See `Renewed`.
     #[serde(default)]
     pub leases: u32,
+    /// Fencing tokens of the leases in `held` that the session does not hold. See `Renewed`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<Fence>,
+    /// The session's lease on the `awaited` lock. See `Renewed`. A response contains at most 1,000
+    /// such leases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub granted: Option<GrantedLease>,
     /// Leases of the session that an operator has revoked. See `Renewed`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked: Vec<RevokedLease>,

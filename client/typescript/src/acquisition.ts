@@ -11,13 +11,14 @@ import os from "node:os";
 import { debuglog } from "node:util";
 
 import { bootTime, keepAlive } from "./clock.js";
-import { Deadline, isRefused, lockPath, type Response } from "./cluster.js";
+import { type Call, Deadline, isRefused, lockPath, type Response } from "./cluster.js";
 import { reserveDescriptor } from "./descriptors.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
 import { RefusedError } from "./errors.js";
 import { readHolders } from "./observer.js";
 import type { LockOptions } from "./options.js";
 import type { UnusedSession } from "./pool.js";
+import type { Grant } from "./renewer.js";
 import { type Context, localDeadline, type OpenResponse, Session } from "./session.js";
 import { clearTimeout, performance, setTimeout } from "./timers.js";
 import { abortable, sleep, type Signals, throwIfAborted } from "./waiting.js";
@@ -51,13 +52,7 @@ const DEFAULT_OWNER = defaultOwner();
 /** The number of calls in this thread that are sleeping between two polls of a lock. */
 let pollingCalls = 0;
 
-interface Grant {
-  fence: number;
-  index?: number | null;
-  hold_ends_in_ms?: number | null;
-}
-
-interface MultiGrant extends Omit<Grant, "fence" | "index"> {
+interface MultiGrant extends Pick<Grant, "hold_ends_in_ms"> {
   leases: { lock: string; fence: number; index?: number | null }[];
 }
 
@@ -191,7 +186,7 @@ export class Acquisition {
         },
       });
       const expiresAt = localDeadline(sentAt, body.expires_in_ms);
-      return { id: body.session, key, ttlMs: body.ttl_ms, expiresAt };
+      return { id: body.session, key, ttlMs: body.ttl_ms, expiresAt, released: 0 };
     } catch (error) {
       if (!isRefused(error, "session_gone")) throw error;
       // An earlier attempt opened a session, but the response was lost and the session has since
@@ -288,14 +283,15 @@ export class Acquisition {
     const { mode, value, maxHoldMs } = this.#options;
     const settings = { session: session.id, mode, value, max_hold_ms: maxHoldMs };
     const waitMs = (): number => Math.ceil(Math.min(this.#leftMs, waitMsMax));
-    return session.call<Grant>({
+    const call: Call = {
       method: "POST",
       path: `${lockPath(name)}/acquire`,
       body: () => ({ ...settings, wait_ms: waitMs() }),
       waitMs: waitMs(),
       deadline: this.#deadline,
       signals: this.#signals(session),
-    });
+    };
+    return call.waitMs ? session.waitFor(name, call) : session.call<Grant>(call);
   }
 
   #signals(session: Session): Signals {

@@ -22,6 +22,11 @@ export interface UnusedSession {
   ttlMs: number;
   /** The session's local deadline, as a `bootTime` value. */
   expiresAt: number;
+  /**
+   * The highest fencing token of the earlier acquisitions in this session. After a restore, a
+   * renewal can report one of their leases as granted.
+   */
+  released: number;
 }
 
 type IdleSession = UnusedSession & { timer: NodeJS.Timeout };

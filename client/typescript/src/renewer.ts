@@ -5,18 +5,29 @@
  * - Renewals use a dedicated connection, which is opened as soon as the first session exists.
  *   Connecting takes several iterations of the event loop, and an application that blocks the loop
  *   may complete only a few iterations per TTL.
- * - If a response is late, a second attempt starts on a new connection to the next node. The first
- *   attempt stays open, because a late response still extends the local deadline, counted from when
- *   its request was sent.
+ * - Requests are hedged: if a response is late, copies of the request follow in quick succession,
+ *   each on a new connection. The first request stays open, because a late response still extends
+ *   the local deadline, counted from when that request was sent.
  */
 
 import { bootTime, checkAt, startTimeout } from "./clock.js";
 import type { Cluster } from "./cluster.js";
-import { Timeout } from "./connector.js";
 import { ATTEMPT_MS, type Node } from "./node.js";
 import { clearTimeout } from "./timers.js";
+import { sleep } from "./waiting.js";
 
-const SESSIONS_PER_REQUEST_MAX = 8_192;
+/**
+ * The size limit of a request, and the bytes that a session counts in addition to its check. The
+ * latter is high enough that a request also stays within the limit of 8,192 sessions.
+ */
+const REQUEST_BYTES_MAX = 1024 * 1024;
+const SESSION_BYTES = 128;
+/**
+ * The maximum number of hedged requests for one late request. An attempt sends at most one for each
+ * `HEDGE_INTERVAL_MS` in its timeout.
+ */
+const HEDGES_MAX = 8;
+const HEDGE_INTERVAL_MS = 100;
 /** An attempt times out after `ttlMs / TIMEOUT_DIVISOR`, up to `ATTEMPT_MS`. */
 const TIMEOUT_DIVISOR = 6;
 /** The backoff after a failed renewal is `ttlMs / BACKOFF_DIVISOR`, up to `BACKOFF_MS_MAX`. */
@@ -29,11 +40,28 @@ const BACKOFF_MS_MAX = 250;
 /** The longest time for which an attempt stays open to receive a late response. */
 const LATE_MS_MAX = 30_000;
 
+/** The leases that a renewal looks up in one session. */
+export interface LeaseCheck {
+  held?: { lock: string; fence: number }[];
+  /** The lock that the session is waiting for. */
+  awaited?: string;
+}
+
+/** A lease, as a response to an acquire request or to a renewal reports it. */
+export interface Grant {
+  lock: string;
+  fence: number;
+  index?: number | null;
+  hold_ends_in_ms?: number | null;
+}
+
 /** The result of a renewal for one session. */
 export interface Renewal {
   expires_in_ms: number;
-  /** The number of leases that the session holds. */
-  leases: number;
+  /** The fencing tokens of the held leases that no longer exist. */
+  missing?: number[];
+  /** The lease on the awaited lock, if the lock has been granted. */
+  granted?: Grant;
   /** The leases that end early because an operator has revoked them. */
   revoked?: { lock: string; ends_in_ms: number; reason: string }[];
   /** Why the session has ended. If this is set, ignore the other fields. */
@@ -49,19 +77,17 @@ export interface Renewal {
 export interface Renewable {
   readonly id: string;
   readonly ttlMs: number;
-  /** The number of leases that the client knows the session to hold. */
-  readonly leases: number;
-  /**
-   * Applies the result of a renewal. `leases` is the session's lease count from before the request
-   * was sent. A late response can cause a call even after `Renewer.remove`.
-   */
-  onRenewal(renewal: Renewal, sentAt: number, leases: number): void;
+  readonly check: LeaseCheck;
+  /** Applies the result of a renewal. A late response can cause a call after `Renewer.remove`. */
+  onRenewal(renewal: Renewal, sentAt: number): void;
 }
 
 /** The renewal schedule of one session. All times are `bootTime` values. */
 interface Schedule {
   readonly session: Renewable;
   renewedAt: number;
+  /** When the latest attempt started. */
+  attemptedAt: number;
   /** From this time on, the session is included when another session's renewal is due. */
   batchFrom: number;
   dueAt: number;
@@ -73,7 +99,8 @@ type AttemptResult =
   | { kind: "renewed" }
   /** The cluster responded, but rejected at least one session. */
   | { kind: "rejected" }
-  /** The request failed or timed out. */
+  /** There was no response within the timeout. */
+  | { kind: "late" }
   | { kind: "failed"; error: Error };
 
 export class Renewer {
@@ -87,6 +114,11 @@ export class Renewer {
   /** No session is due before this time. */
   #wakesAt = Infinity;
   #isFailing = false;
+  /**
+   * Whether the latest response arrived in time, and no request has been late since. Only then is
+   * an attempt hedged, so that a cluster that is merely slow gets no additional load.
+   */
+  #isPrompt = true;
 
   constructor(cluster: Cluster, warn: (message: string) => void) {
     this.#cluster = cluster;
@@ -104,7 +136,13 @@ export class Renewer {
 
   /** Starts renewing a session. `openedAt` is the `bootTime` at which its current TTL started. */
   add(session: Renewable, openedAt: number): void {
-    const schedule = { session, renewedAt: openedAt, batchFrom: 0, dueAt: 0 };
+    const schedule = {
+      session,
+      renewedAt: openedAt,
+      attemptedAt: openedAt,
+      batchFrom: 0,
+      dueAt: 0,
+    };
     // Force a new timer: one left over from earlier sessions may be a fake (see `timers.ts`).
     if (this.#schedules.size === 0) this.#wakesAt = Infinity;
     // If there is no renewal connection yet, renew immediately in order to open one.
@@ -140,12 +178,12 @@ export class Renewer {
   async #renew(schedules: Schedule[]): Promise<void> {
     const node = this.#connectedNode() ?? this.#cluster.preferred;
     // Do not renew these sessions again until the attempt has succeeded or failed.
-    for (const schedule of schedules) schedule.batchFrom = schedule.dueAt = Infinity;
-    const attempts = [];
-    for (let start = 0; start < schedules.length; start += SESSIONS_PER_REQUEST_MAX) {
-      attempts.push(this.#attempt(node, schedules.slice(start, start + SESSIONS_PER_REQUEST_MAX)));
+    const now = bootTime();
+    for (const schedule of schedules) {
+      schedule.attemptedAt = now;
+      schedule.batchFrom = schedule.dueAt = Infinity;
     }
-    await Promise.all(attempts);
+    await Promise.all(batches(schedules).map((batch) => this.#attempt(node, batch)));
   }
 
   /**
@@ -157,35 +195,52 @@ export class Renewer {
     return [preferred, ...nodes].find((node) => node.renewals.hasIdle);
   }
 
-  /** Sends one renewal request, and schedules a retry if the request fails or is late. */
+  /**
+   * Sends a renewal request, hedges it if it is late, and schedules a retry if that does not help.
+   * The first successful response cancels the other requests.
+   */
   async #attempt(node: Node, schedules: Schedule[]): Promise<void> {
+    const { nodes } = this.#cluster;
     const startedAt = bootTime();
     const ttlMs = Math.min(...schedules.map(({ session }) => session.ttlMs));
-    const result = await new Promise<AttemptResult>((resolve) => {
-      const fail = (error: Error): void => resolve({ kind: "failed", error });
-      const expire = (): void => {
-        node.closeIdle();
-        fail(new Timeout("timed out waiting for a response"));
-      };
-      this.#send(node, schedules)
-        .finally(startTimeout(Math.min(ttlMs / TIMEOUT_DIVISOR, ATTEMPT_MS), expire, 1))
-        .then(resolve)
-        .catch(fail);
-    });
+    const timeoutMs = Math.min(ttlMs / TIMEOUT_DIVISOR, ATTEMPT_MS);
+    const hedgesMax = this.#isPrompt ? HEDGES_MAX : 0;
+    const hedges = Math.min(hedgesMax, Math.floor(timeoutMs / HEDGE_INTERVAL_MS));
+    const succeeded = new AbortController();
+    const send = async (to: Node): Promise<AttemptResult> => {
+      const sentAt = bootTime();
+      try {
+        const result = await this.#send(to, schedules, succeeded.signal);
+        this.#isPrompt = bootTime() - sentAt < timeoutMs;
+        if (result.kind === "renewed") this.#isFailing = false;
+        succeeded.abort();
+        return result;
+      } catch (error) {
+        return { kind: "failed", error: error as Error };
+      }
+    };
 
-    switch (result.kind) {
-      case "renewed":
-        this.#isFailing = false;
-        break;
-      case "rejected":
-        // `#send` has already scheduled a retry for the rejected sessions.
-        break;
-      case "failed":
-        this.#cluster.avoid(node);
-        for (const { renewals } of this.#cluster.nodes) renewals.closeIdle();
-        this.#retry(schedules, startedAt, `${node.url}: ${result.error.message}`);
-        break;
+    const result = await new Promise<AttemptResult>((resolve) => {
+      const cancelTimeout = startTimeout(timeoutMs, () => resolve({ kind: "late" }), 1);
+      void send(node).finally(cancelTimeout).then(resolve);
+    });
+    // `#send` has already scheduled a retry for any rejected sessions.
+    if (result.kind === "renewed" || result.kind === "rejected") return;
+
+    this.#cluster.avoid(node);
+    for (const { renewals } of nodes) renewals.closeIdle();
+    if (result.kind === "late") {
+      this.#isPrompt = false;
+      node.closeIdle();
+      for (let nth = 1; nth <= hedges; nth++) {
+        void send(nodes[(nodes.indexOf(node) + nth) % nodes.length]);
+        await sleep((timeoutMs / hedges) * (0.5 + Math.random() / 2), []);
+        if (succeeded.signal.aborted) return;
+      }
     }
+    const reason =
+      result.kind === "late" ? "timed out waiting for a response" : result.error.message;
+    this.#retry(schedules, startedAt, `${node.url}: ${reason}`);
   }
 
   /**
@@ -206,14 +261,16 @@ export class Renewer {
   }
 
   /** Sends one request, and applies the result for each session. */
-  async #send(node: Node, schedules: Schedule[]): Promise<AttemptResult> {
-    const leases = schedules.map(({ session }) => session.leases);
+  async #send(node: Node, schedules: Schedule[], signal: AbortSignal): Promise<AttemptResult> {
     const ttlMs = Math.max(...schedules.map(({ session }) => session.ttlMs));
-    const content = JSON.stringify({ sessions: schedules.map(({ session }) => session.id) });
+    const content = JSON.stringify({
+      sessions: schedules.map(({ session }) => session.id),
+      checks: schedules.map(({ session }) => session.check),
+    });
     // No idempotency key is needed, because renewing a session twice is harmless.
     const { body, sentAt } = await this.#cluster.attempt<{ sessions: Renewal[] }>(
       node,
-      { method: "POST", path: "/v1/sessions/renew", content, isRenewal: true },
+      { method: "POST", path: "/v1/sessions/renew", content, isRenewal: true, signals: [signal] },
       Math.min(ttlMs, LATE_MS_MAX),
     );
 
@@ -222,7 +279,7 @@ export class Renewer {
       if (renewal.error) {
         this.#retry([schedule], sentAt, renewal.error);
       } else {
-        schedule.session.onRenewal(renewal, sentAt, leases[index]);
+        schedule.session.onRenewal(renewal, sentAt);
         this.#succeeded(schedule, sentAt);
       }
     }
@@ -235,8 +292,27 @@ export class Renewer {
    */
   #succeeded(schedule: Schedule, sentAt: number): void {
     schedule.renewedAt = Math.max(schedule.renewedAt, sentAt);
+    // Leave the schedule to the latest attempt. If a late request caused both a retry and the next
+    // renewal, the requests to a slow cluster would multiply.
+    if (sentAt < schedule.attemptedAt) return;
     schedule.batchFrom = schedule.renewedAt + schedule.session.ttlMs / 6;
     schedule.dueAt = schedule.renewedAt + schedule.session.ttlMs / 3;
     this.#wakeAt(schedule.dueAt);
   }
+}
+
+/** Splits the sessions into groups that each fit into one request. */
+function batches(schedules: Schedule[]): Schedule[][] {
+  const groups: Schedule[][] = [];
+  let total = Infinity;
+  for (const schedule of schedules) {
+    const size = SESSION_BYTES + Buffer.byteLength(JSON.stringify(schedule.session.check));
+    if (total + size > REQUEST_BYTES_MAX) {
+      groups.push([]);
+      total = 0;
+    }
+    groups.at(-1)!.push(schedule);
+    total += size;
+  }
+  return groups;
 }

@@ -17,7 +17,7 @@ import { type Call, type Cluster, isRefused, lockPath, type Response } from "./c
 import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } from "./errors.js";
 import type { Liveness } from "./liveness.js";
 import type { SessionPool, UnusedSession } from "./pool.js";
-import type { Renewable, Renewal, Renewer } from "./renewer.js";
+import type { Grant, LeaseCheck, Renewable, Renewal, Renewer } from "./renewer.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 import { TIMER_MS_MAX } from "./waiting.js";
 
@@ -77,6 +77,8 @@ export class Session implements Renewable {
   cause?: unknown;
   readonly #context: Context;
   readonly #key: string;
+  /** See `UnusedSession.released`. */
+  readonly #released: number;
   readonly #ended = new AbortController();
   readonly #revoked = new AbortController();
   /** The local deadline, as a `bootTime` value. Each successful renewal extends it. */
@@ -95,8 +97,12 @@ export class Session implements Renewable {
    */
   #isReusable: boolean;
   #closed?: Promise<void>;
+  /** The lock that a request is waiting for, and the function that ends the wait with a grant. */
+  #awaited?: { lock: string; grant: (response: Response<Grant>) => void };
 
-  constructor(context: Context, names: string[], { id, key, ttlMs, expiresAt }: UnusedSession) {
+  constructor(context: Context, names: string[], unused: UnusedSession) {
+    const { id, key, ttlMs, expiresAt } = unused;
+    this.#released = unused.released;
     this.id = id;
     this.ttlMs = ttlMs;
     this.label = `the lock "${names.join('" + "')}"`;
@@ -112,6 +118,11 @@ export class Session implements Renewable {
 
   get leases(): number {
     return this.fences.size;
+  }
+
+  get check(): LeaseCheck {
+    const held = Array.from(this.fences, ([lock, fence]) => ({ lock, fence }));
+    return { held, awaited: this.#awaited?.lock };
   }
 
   /** Aborts when the session is lost or released. Reading it also checks the local deadline. */
@@ -145,7 +156,26 @@ export class Session implements Renewable {
     return this.#context.cluster.call<Body>({ ...call, once: true, onFailure });
   }
 
-  onRenewal(renewal: Renewal, sentAt: number, leases: number): void {
+  /**
+   * Sends a request that waits for `lock`. Returns its response, or the grant if a renewal reports
+   * that first. The request may get stuck at a frozen node, which the health probes cannot detect
+   * behind a load balancer.
+   */
+  waitFor(lock: string, call: Call): Promise<Response<Grant>> {
+    const granted = new AbortController();
+    return new Promise<Response<Grant>>((resolve, reject) => {
+      const grant = (response: Response<Grant>): void => {
+        this.#isReusable = false;
+        resolve(response);
+        granted.abort();
+      };
+      this.#awaited = { lock, grant };
+      const signals = [...(call.signals ?? []), granted.signal];
+      this.call<Grant>({ ...call, signals }).then(resolve, reject);
+    }).finally(() => (this.#awaited = undefined));
+  }
+
+  onRenewal(renewal: Renewal, sentAt: number): void {
     this.cause ??= renewal.cause;
     const expiresAt = Math.max(this.#expiresAt, localDeadline(sentAt, renewal.expires_in_ms));
     // A response that arrives during the release still extends the deadline, which the next
@@ -155,7 +185,7 @@ export class Session implements Renewable {
     // A loss is final even if this renewal succeeded: the holder may already have stopped its work.
     if (this.signal.aborted) return;
     if (renewal.cause) return this.#lose(this.#lostError(`the session ended: ${renewal.cause}`));
-    if (renewal.leases < leases) {
+    if (renewal.missing?.length) {
       const reason = "the lease no longer exists, usually because an operator broke the lock";
       return this.#lose(this.#lostError(reason));
     }
@@ -167,6 +197,10 @@ export class Session implements Renewable {
       const error = new LockRevokedError(lock, reason, deadline);
       this.#shorten(endsAt, error);
       this.#revoked.abort(error);
+    }
+    const { granted } = renewal;
+    if (granted && granted.lock === this.#awaited?.lock && granted.fence > this.#released) {
+      this.#awaited.grant({ status: 200, body: granted, sentAt });
     }
   }
 
@@ -273,7 +307,9 @@ export class Session implements Renewable {
       if (!isRefused(error, "fence_stale", "session_gone")) throw error;
       throw new LockLostError(`${this.label} was lost before it was released`, { cause: error });
     } finally {
-      const unused = { id: this.id, key: this.#key, ttlMs: this.ttlMs, expiresAt: this.#expiresAt };
+      const { id, ttlMs } = this;
+      const released = Math.max(this.#released, ...this.fences.values());
+      const unused = { id, key: this.#key, ttlMs, expiresAt: this.#expiresAt, released };
       if (this.#isReusable) this.#context.pool.keep(unused);
       else await this.#delete().catch(() => undefined);
     }

@@ -79,6 +79,13 @@ impl Machine {
         self.sessions.get(session).map_or(0, |row| row.leases)
     }
 
+    /// Returns whether a session holds the lease with this fencing token on a lock.
+    #[must_use]
+    pub fn holds(&self, session: SessionId, lock: &LockName, fence: Fence) -> bool {
+        let lease = self.locks.get(lock).and_then(|row| row.lease(fence));
+        lease.is_some_and(|lease| lease.session == session)
+    }
+
     /// The locks that a session holds, ordered by name.
     pub fn locks_held_by(&self, session: SessionId) -> impl Iterator<Item = &LockName> {
         self.locks.leases_of(session)

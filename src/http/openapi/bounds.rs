@@ -31,6 +31,8 @@ const STRINGS: Bounds = &[
     ("*.owner", 0, OWNER_BYTES_MAX as u64),
     ("*.value", 0, VALUE_BYTES_MAX as u64),
     ("LockRequest.lock", 1, LOCK_NAME_BYTES_MAX as u64),
+    ("HeldLease.lock", 1, LOCK_NAME_BYTES_MAX as u64),
+    ("LeaseCheck.awaited", 1, LOCK_NAME_BYTES_MAX as u64),
     ("*.reason", 1, REASON_BYTES_MAX as u64),
     (
         "BatchRequest.idempotency_key",
@@ -51,6 +53,7 @@ const STRINGS: Bounds = &[
 
 const LISTS: Bounds = &[
     ("RenewSessions.sessions", 1, SESSIONS_PER_REQUEST_MAX as u64),
+    ("RenewSessions.checks", 0, SESSIONS_PER_REQUEST_MAX as u64),
     ("Batch.requests", 1, REQUESTS_PER_BATCH_MAX as u64),
     ("AcquireAll.locks", 1, LOCKS_PER_ACQUIRE_MAX as u64),
     ("ChangeSlots.ranges", 0, SLOTS as u64),
@@ -112,6 +115,7 @@ mod tests {
         "ConfirmSlots.epoch",
         "InitCluster.new_nodes",
         "InitCluster.single",
+        "LeaseCheck.held",
         "OpenSession.no_expiry",
         "TransferLeader.to",
     ];

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
+
 use super::node::Node;
 use super::raw::{raw, request};
 use crate::support::clock::ignore_pauses;
@@ -71,6 +73,50 @@ async fn several_sessions_are_renewed_with_one_result_each() {
         let answer = node.post("/v1/sessions/renew", invalid).await;
         assert_eq!(answer.problem(422, "invalid")["field"], "sessions");
     }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn renewal_looks_up_held_and_awaited_leases() {
+    let node = Node::alone().await;
+    let [ours, theirs] = [node.session("ours").await, node.session("theirs").await];
+    let mut fences = Vec::new();
+    for (lock, session) in [("a", &ours), ("b", &theirs)] {
+        let mode = json!({"permits": 1, "of": 2});
+        let body = json!({"session": session, "mode": mode, "max_hold_ms": 600_000});
+        let path = format!("/v1/locks/{lock}/acquire");
+        let granted = node.post(&path, &body.to_string()).await.success(200);
+        fences.push(granted["fence"].as_u64().unwrap());
+    }
+    let [a, b] = fences[..] else { unreachable!() };
+
+    let held = [("a", a), ("a", a - 1), ("b", b)]
+        .map(|(lock, fence)| json!({"lock": lock, "fence": fence}));
+    let check = json!({"held": held, "awaited": "a"});
+    let path = format!("/v1/sessions/{ours}/renew");
+    let single = node.post(&path, &check.to_string()).await.success(200);
+    let body = json!({
+        "sessions": [ours, theirs, theirs],
+        "checks": [check, {"awaited": "a"}],
+    });
+    let batch = node.post("/v1/sessions/renew", &body.to_string()).await;
+    let rows = &batch.success(200)["sessions"];
+    for renewed in [&single, &rows[0]] {
+        assert_eq!(renewed["missing"], json!([a - 1, b]));
+        let granted = &renewed["granted"];
+        assert_eq!(
+            (&granted["fence"], &granted["index"]),
+            (&a.into(), &0.into())
+        );
+        assert!(granted["hold_ends_in_ms"].as_u64().unwrap() <= 600_000);
+    }
+    for row in [&rows[1], &rows[2]] {
+        assert!(row["granted"].is_null() && row["missing"].is_null());
+    }
+
+    let body = json!({"sessions": [ours], "checks": [{}, {}]});
+    let answer = node.post("/v1/sessions/renew", &body.to_string()).await;
+    assert_eq!(answer.problem(422, "invalid")["field"], "checks");
     node.stop().await;
 }
 

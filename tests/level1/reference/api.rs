@@ -232,14 +232,17 @@ fn table(title: &str, rows: &[(String, String, &str)]) -> String {
     }
 }
 
-/// Describes all types except request bodies, whose fields are listed with their endpoint.
+/// Describes all types except request bodies, whose fields are listed with their endpoint. A body
+/// is included if another type refers to it.
 fn types(document: &Value) -> String {
     let paths = document["paths"].as_object().unwrap().values();
     let operations = paths.flat_map(|methods| methods.as_object().unwrap().values());
     let bodies = operations.filter_map(|operation| {
         name(&operation["requestBody"]["content"]["application/json"]["schema"])
     });
-    let mut left_out: BTreeSet<_> = bodies.collect();
+    let schemas = document["components"]["schemas"].to_string();
+    let is_referred_to = |name: &&str| schemas.contains(&format!("/schemas/{name}\""));
+    let mut left_out: BTreeSet<_> = bodies.filter(|name| !is_referred_to(name)).collect();
     left_out.insert("ErrorCode");
     let mut types = "## Types\n\n".to_owned();
     types += "The following JSON types appear in requests and responses.\n\n";

@@ -334,20 +334,24 @@ class Acquisition:
             tries_first = True
         try:
             wait = min(max(0.0, wait_end - time.monotonic()), _WAIT_MAX)
-            return await self._request(session, path, body, wait)
+            return await self._request(session, path, body, wait, name)
         finally:
             limiter.release()
 
     async def _request(
-        self, session: Session, path: str, body: dict[str, Any], wait: float = 0.0
+        self, session: Session, path: str, body: dict[str, Any], wait: float = 0.0, name: str = ""
     ) -> dict[str, Any]:
-        """Sends an acquire request, and applies the maximum hold time to the session."""
+        """Sends an acquire request, and applies the maximum hold time to the session.
+
+        The request waits up to `wait` seconds for the lock `name`.
+        """
         fields = dict(body)
         if self.options.max_hold is not None:
             fields["max_hold_ms"] = round(self.options.max_hold * 1000)
         if wait > 0.0:
             fields["wait_ms"] = math.ceil(wait * 1000)
-        response = await session.post(path, fields, wait=wait, deadline=self._deadline)
+        request = session.post(path, fields, wait=wait, deadline=self._deadline)
+        response = await (session.wait_for(name, request) if wait > 0.0 else request)
         if (left_ms := response.body.get("hold_ends_in_ms")) is not None:
             if wait > 0.0 and boot_time() > response.sent + _GRANT_AGE_MAX:
                 # The client counts the remaining hold time from when it sent the request, so time

@@ -4,15 +4,17 @@ Renewals are isolated from the client's other work, because a late renewal cause
 
 - When a session is due, one request renews it together with all sessions that are due soon.
 - Renewals use a dedicated connection and bypass the concurrency limiter.
-- If a response is late, the renewer starts another attempt on a new connection to the next node.
-  The first attempt stays open, because its response still extends the sessions, counting from when
-  its request was sent.
+- Requests are hedged: if a response is late, copies of the request follow in quick succession, each
+  on a new connection. The first request stays open, because its response still extends the
+  sessions, counting from when it was sent.
 """
 
 import asyncio
 import json
 import logging
 import math
+import random
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Optional
 
@@ -23,7 +25,10 @@ from ._errors import Error, Refused
 from ._node import Node
 from ._session import Session
 
-_SESSIONS_PER_REQUEST = 8192
+# The size limit of a request, and the bytes that a session counts in addition to its check. The
+# latter is high enough that a request also stays within the limit of 8,192 sessions.
+_REQUEST_BYTES_MAX = 1024 * 1024
+_SESSION_BYTES = 128
 # An attempt times out after `ttl / _TIMEOUT_DIVISOR` or `ATTEMPT_TIMEOUT`, whichever is shorter.
 # The first attempt starts after a third of the TTL, so there is time to try other nodes.
 _TIMEOUT_DIVISOR = 6
@@ -31,6 +36,10 @@ _TIMEOUT_DIVISOR = 6
 # whichever is shorter. The maximum is short because a new Raft leader is elected within a second.
 _BACKOFF_DIVISOR = 24
 _BACKOFF_MAX = 0.25
+# The maximum number of hedged requests for one late request. An attempt sends at most one for each
+# `_HEDGE_INTERVAL` in its timeout.
+_HEDGES_MAX = 8
+_HEDGE_INTERVAL = 0.1
 # How long an attempt that has timed out stays open for a late response.
 _LATE_RESPONSE_TIMEOUT = 30.0
 # Timers stop while the host is suspended, so the clock is checked at least this often.
@@ -49,6 +58,9 @@ class Renewer:
         self._timer: Optional[asyncio.TimerHandle] = None
         self._next_tick = math.inf
         self._is_failing = False
+        # Whether the latest response arrived in time, and no request has been late since. Only then
+        # is an attempt hedged, so that a cluster that is merely slow gets no additional load.
+        self._is_prompt = True
 
     def add(self, session: Session) -> None:
         self._sessions.add(session)
@@ -78,8 +90,8 @@ class Renewer:
                 await with_timeout(seconds, self._renew(node, list(self._sessions)))
 
     async def renew_now(self) -> None:
-        if self._sessions:
-            await self._attempt(list(self._sessions))
+        for batch in _batches(list(self._sessions)):
+            await self._attempt(batch)
 
     def _tick(self) -> None:
         """Detects expired sessions, starts the renewals that are due, and sets the timer."""
@@ -92,8 +104,9 @@ class Renewer:
             for session in due:
                 # Do not renew the session again until the attempt has succeeded or failed.
                 session.due = session.batch_from = math.inf
-            for first in range(0, len(due), _SESSIONS_PER_REQUEST):
-                attempt = create_task(self._attempt(due[first : first + _SESSIONS_PER_REQUEST]))
+                session.attempted = now
+            for batch in _batches(due):
+                attempt = create_task(self._attempt(batch))
                 self._attempts.add(attempt)
                 attempt.add_done_callback(self._attempts.discard)
         self._schedule_tick_for(sessions)
@@ -102,42 +115,65 @@ class Renewer:
         self.schedule_tick(min((session.next_check() for session in sessions), default=math.inf))
 
     async def _attempt(self, sessions: list[Session]) -> None:
+        """Sends a renewal, and hedges it if it is late. The first success cancels the rest."""
+        nodes = self._cluster.nodes
         node = self._cluster.preferred
         started = boot_time()
-        timeouts = [session.settings.ttl / _TIMEOUT_DIVISOR for session in sessions]
-        timeout = min(ATTEMPT_TIMEOUT, *timeouts)
-        request = create_task(self._renew(node, sessions))
+        timeout = _timeout_of(sessions)
+        hedges = min(_HEDGES_MAX, int(timeout / _HEDGE_INTERVAL)) if self._is_prompt else 0
+        succeeded: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        requests: list[asyncio.Task[None]] = []
+
+        def on_done(request: "asyncio.Task[None]") -> None:
+            if not (request.cancelled() or request.exception() or succeeded.done()):
+                succeeded.set_result(None)
+
+        def send(to: Node) -> None:
+            requests.append(create_task(self._renew(to, sessions)))
+            requests[-1].add_done_callback(on_done)
+
+        def retry(error: BaseException) -> None:
+            unrenewed = [session for session in sessions if session.renewed <= started]
+            self._retry(unrenewed, describe(node, error))
+
+        send(node)
         try:
-            if await completes_within(timeout, request):
-                return request.result()
-            raise TimeoutError(f"no response within {timeout:.1f} s")
+            if await completes_within(timeout, requests[0]):
+                return requests[0].result()
+            self._is_prompt = False
+            self._cluster.avoid(node)
+            for nth in range(1, hedges + 1):
+                send(nodes[(nodes.index(node) + nth) % len(nodes)])
+                await asyncio.wait({succeeded}, timeout=timeout / hedges * random.uniform(0.5, 1.0))
+                if succeeded.done():
+                    return
+            retry(TimeoutError(f"no response within {timeout:.1f} s"))
+            # Keep the requests open, because a late response still extends the sessions.
+            await completes_within(_LATE_RESPONSE_TIMEOUT, succeeded)
         except _FAILURES as error:
             self._cluster.avoid(node)
-            self._retry(
-                [session for session in sessions if session.renewed <= started],
-                describe(node, error),
-            )
-        # Keep the request open, because a late response still extends the sessions.
-        with suppress(*_FAILURES):
-            await with_timeout(_LATE_RESPONSE_TIMEOUT, request)
+            retry(error)
+        finally:
+            for request in requests:
+                request.cancel()
 
     async def _renew(self, node: Node, sessions: list[Session]) -> None:
-        # Record the leases of each session before sending. The response may not count a lease that
-        # is granted while the request is in flight.
-        fences_by_session = [dict(session.fences) for session in sessions]
-        content = json.dumps({"sessions": [session.id for session in sessions]})
+        started = boot_time()
+        ids = [session.id for session in sessions]
+        content = json.dumps({"sessions": ids, "checks": [session.check() for session in sessions]})
         request = Request("POST", "/v1/sessions/renew", {}, content)
         response = await self._cluster.send(node, request, pool="renewals")
         if response.status != 200:
             raise Refused(response.body)
 
+        self._is_prompt = boot_time() - started < _timeout_of(sessions)
         results = {result["session"]: result for result in response.body["sessions"]}
         failed = []
-        for session, fences_when_sent in zip(sessions, fences_by_session):
+        for session in sessions:
             if "error" in results[session.id]:
                 failed.append(session)
             else:
-                session.apply(response.sent, fences_when_sent, results[session.id])
+                session.apply(response.sent, results[session.id])
 
         if failed:
             self._retry(failed, f"{node.url}: {results[failed[0].id]['error']}")
@@ -158,3 +194,23 @@ class Renewer:
         if sessions and not self._is_failing:
             self._is_failing = True
             log(logging.WARNING, "session renewal failed, retrying: %s", reason)
+
+
+def _timeout_of(sessions: list[Session]) -> float:
+    shortest_ttl = min(session.settings.ttl for session in sessions)
+    return min(ATTEMPT_TIMEOUT, shortest_ttl / _TIMEOUT_DIVISOR)
+
+
+def _batches(sessions: list[Session]) -> Iterator[list[Session]]:
+    """Splits the sessions into groups that each fit into one request."""
+    batch: list[Session] = []
+    total = 0
+    for session in sessions:
+        size = _SESSION_BYTES + len(json.dumps(session.check()))
+        if batch and total + size > _REQUEST_BYTES_MAX:
+            yield batch
+            batch, total = [], 0
+        batch.append(session)
+        total += size
+    if batch:
+        yield batch

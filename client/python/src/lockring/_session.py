@@ -3,15 +3,16 @@
 import asyncio
 import math
 import os
+from collections.abc import Awaitable
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, Optional
 
-from ._background import Notice, create_detached_task
+from ._background import Notice, create_detached_task, create_task
 from ._clock import boot_time
+from ._cluster import Response
 from ._errors import Refused
 
 if TYPE_CHECKING:
-    from ._cluster import Response
     from ._sessions import Sessions
 
 # The allowance for clock drift. The client subtracts this fraction from a session's remaining time,
@@ -48,6 +49,13 @@ class _HardDeadline(NamedTuple):
     reason: str
 
 
+class _Awaited(NamedTuple):
+    """A wait for a lock, which a renewal can end by setting `grant`."""
+
+    lock: str
+    grant: "asyncio.Future[Response]"
+
+
 class SessionSettings(NamedTuple):
     ttl: float
     owner: Optional[str]
@@ -63,7 +71,7 @@ class Session:
     """
 
     def __init__(
-        self, sessions: "Sessions", opened: "Response", settings: SessionSettings, kind: SessionKind
+        self, sessions: "Sessions", opened: Response, settings: SessionSettings, kind: SessionKind
     ) -> None:
         self.id = str(opened.body["session"])
         self.settings = settings
@@ -78,11 +86,19 @@ class Session:
         #: due. From `batch_from` on, the session joins the renewal of any other session that is
         #: due.
         self.renewed = self.due = self.batch_from = -math.inf
+        #: When the latest renewal attempt started.
+        self.attempted = -math.inf
+        self.awaited: Optional[_Awaited] = None
         self._sessions = sessions
         self._kind = kind
         self._has_lapsed = False
         self._closing: Optional[asyncio.Task[bool]] = None
         self._expires = -math.inf
+        #: The fencing token of each lease that the client knows of, by lock name.
+        self.fences: dict[str, int] = {}
+        # The highest fencing token of the earlier acquisitions. A late renewal, or a renewal after
+        # a restore, can report one of their leases as granted.
+        self._released = 0
         self.detach()
         # `expires_in_ms` can be less than the TTL: if the request was retried, the session may have
         # existed since the first attempt.
@@ -97,8 +113,8 @@ class Session:
         #: Set when the session ends without `close`, or could not be renewed within its TTL.
         self.lost = Notice()
         self.revoked = Notice()
-        #: The fencing token of each lease that the client knows of, by lock name.
-        self.fences: dict[str, int] = {}
+        self._released = max([self._released, *self.fences.values()])
+        self.fences = {}
         #: The indexes of the leases that have exactly one permit.
         self.indexes: dict[str, int] = {}
         # Revocations of leases that the client does not know of. Either the grant is still in
@@ -106,7 +122,7 @@ class Session:
         self._revocations: list[tuple[float, dict[str, Any]]] = []
         self._hard_deadline = _HardDeadline(math.inf, "")
 
-    async def post(self, path: str, body: dict[str, Any], **times: Any) -> "Response":
+    async def post(self, path: str, body: dict[str, Any], **times: Any) -> Response:
         """Sends a write in this session, with an idempotency key."""
 
         def on_retry() -> None:
@@ -118,6 +134,29 @@ class Session:
         return await self._sessions.cluster.call(
             "POST", path, fields, once=True, on_retry=on_retry, **times
         )
+
+    async def wait_for(self, lock: str, request: Awaitable[Response]) -> Response:
+        """Returns the response to a waiting request, or the grant if a renewal reports it first.
+
+        The request may be stuck at a frozen node, which the health probes cannot detect behind a
+        load balancer.
+        """
+        task = create_task(request)
+        grant: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        awaited = self.awaited = _Awaited(lock, grant)
+        try:
+            await asyncio.wait({task, grant}, return_when=asyncio.FIRST_COMPLETED)
+            return (task if task.done() else grant).result()
+        finally:
+            if self.awaited is awaited:
+                self.awaited = None
+            if task.cancel():
+                self.is_reusable = False
+
+    def check(self) -> dict[str, Any]:
+        """Returns the leases that the next renewal looks up, in the format of the request."""
+        held = [{"lock": lock, "fence": fence} for lock, fence in self.fences.items()]
+        return {"held": held, "awaited": self.awaited.lock} if self.awaited else {"held": held}
 
     def add(self, leases: list[dict[str, Any]]) -> None:
         """Records the leases from the response to an acquire request."""
@@ -173,19 +212,17 @@ class Session:
         self._hard_deadline = min(self._hard_deadline, deadline)
         self._sessions.renewer.schedule_tick(self.next_check())
 
-    def apply(self, sent: float, fences_when_sent: dict[str, int], result: dict[str, Any]) -> None:
+    def apply(self, sent: float, result: dict[str, Any]) -> None:
         """Applies this session's entry in the response to a renewal.
 
-        `fences_when_sent` is a copy of `fences` from when the request was sent. A lease that is in
-        both dictionaries should have existed when the cluster processed the renewal. If the cluster
-        reports fewer leases than that, a lock has been broken.
+        In a reused session, the renewal may have been sent during an earlier acquisition.
         """
         if not self.is_live_or_mark_lost():
             return
         if "cause" in result:
             self.cause = result["cause"]
             return self.lose(f"the session ended: {result['cause']}")
-        if result["leases"] < len(fences_when_sent.items() & self.fences.items()):
+        if any(fence in self.fences.values() for fence in result.get("missing", [])):
             return self.lose(
                 "the lease no longer exists, for example because an operator broke the lock"
             )
@@ -193,6 +230,10 @@ class Session:
         self._apply_revocations()
         if sent > self.renewed:
             self._extend(sent, result["expires_in_ms"])
+        awaited, granted = self.awaited, result.get("granted", {})
+        if awaited and granted.get("lock") == awaited.lock and granted["fence"] > self._released:
+            self.awaited = None
+            awaited.grant.set_result(Response(200, granted, sent))
 
     def _apply_revocations(self) -> None:
         for sent, lease in list(self._revocations):
@@ -235,6 +276,10 @@ class Session:
     def _extend(self, sent: float, left_ms: float) -> None:
         self._expires = _local_deadline(sent, left_ms)
         self.renewed = sent
+        if sent < self.attempted:
+            # Leave the schedule to the latest attempt. If a late request caused both a retry and
+            # the next renewal, the requests to a slow cluster would multiply.
+            return
         # The next renewal is due after a third of the session's remaining time. After a sixth, the
         # session is renewed early if another session is due, so that both share one request.
         self.batch_from = sent + left_ms / (6 * _MS_PER_SECOND)

@@ -25,7 +25,7 @@ export class MemberSession implements Renewable {
   /** The first 8 hex characters of the session ID, which is how ring tables identify a session. */
   readonly shortId: string;
   readonly ttlMs: number;
-  readonly leases = 0;
+  readonly check = {};
   /** Called when the session ends, or becomes valid again after a late renewal. */
   onChange = (): void => undefined;
   readonly #context: Context;

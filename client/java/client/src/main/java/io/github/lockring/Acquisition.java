@@ -152,6 +152,7 @@ final class Acquisition {
     // Round up, so that the wait does not time out just before the deadline.
     var http = requestForNext(Math.min(NANOSECONDS.toMillis(waitLeft()) + 1, WAIT_MS_MAX));
     var response = call(http).startWaiting();
+    session.awaitGrant(nextName(), response);
     response.whenComplete((value, error) -> cluster.waitLimiter.release());
     Runnable again = () -> Threads.after(Call.backoff(0), this::acquireNext);
     then(outcome(http, response), isGranted -> proceed(isGranted, again));
@@ -179,7 +180,11 @@ final class Acquisition {
   }
 
   private Request requestForNext(long waitMillis) {
-    return request.forOne(session.id, names.get(session.fences().size()), waitMillis);
+    return request.forOne(session.id, nextName(), waitMillis);
+  }
+
+  private String nextName() {
+    return names.get(session.fences().size());
   }
 
   private CompletableFuture<Boolean> acquire(Request http) {

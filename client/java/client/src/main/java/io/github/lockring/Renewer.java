@@ -1,9 +1,15 @@
 package io.github.lockring;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
 import com.google.gson.JsonArray;
 import com.google.gson.JsonObject;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 
@@ -11,11 +17,22 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * Renews sessions in batches, using dedicated connections and threads.
  *
  * <p>There is no retry loop: a session that was not renewed becomes due again at a later tick of
- * {@link Sessions}. An attempt stays open after its timeout, because a late response still extends
- * the local deadline.
+ * {@link Sessions}.
+ *
+ * <p>Requests are hedged: if a response is late, copies of the request follow in quick succession,
+ * each on a new connection. The first request stays open, because a late response still extends the
+ * local deadline.
  */
 final class Renewer {
-  private static final int SESSIONS_PER_REQUEST_MAX = 8_192;
+  // The size limit of a request, and the bytes that a session counts in addition to its check. The
+  // latter is high enough that a request also stays within the limit of 8,192 sessions.
+  private static final int REQUEST_BYTES_MAX = 1024 * 1024;
+  private static final int SESSION_BYTES = 128;
+
+  // The maximum number of hedged requests for one late request. An attempt sends at most one for
+  // each HEDGE_INTERVAL in its timeout.
+  private static final int HEDGES_MAX = 8;
+  private static final long HEDGE_INTERVAL = MILLISECONDS.toNanos(100);
 
   /** A request stays open for a late response for this many times the timeout of its attempt. */
   private static final int LATE_RESPONSE_FACTOR = 6;
@@ -25,6 +42,12 @@ final class Renewer {
 
   private final Cluster cluster;
   private final AtomicBoolean isFailing = new AtomicBoolean();
+
+  /**
+   * Whether the latest response arrived in time, and no request has been late since. Only then is
+   * an attempt hedged, so that a cluster that is merely slow gets no additional load.
+   */
+  private volatile boolean isPrompt = true;
 
   Renewer(Cluster cluster) {
     this.cluster = cluster;
@@ -42,63 +65,128 @@ final class Renewer {
             .filter(Session::isValid)
             .toList();
     if (ready.stream().anyMatch(session -> session.age(now) >= session.ttl / 3)) {
-      for (int from = 0; from < ready.size(); from += SESSIONS_PER_REQUEST_MAX) {
-        renew(ready.subList(from, Math.min(from + SESSIONS_PER_REQUEST_MAX, ready.size())));
-      }
+      batches(ready).forEach(batch -> new Attempt(batch).start());
     }
   }
 
-  private void renew(List<Session> sessions) {
-    long timeout =
-        sessions.stream().mapToLong(session -> session.ttl / 6).reduce(Node.TIMEOUT, Math::min);
-    int[] leases = sessions.stream().mapToInt(session -> session.fences().size()).toArray();
-    var node = cluster.pick();
-    long sent = Clock.now();
-    // Block other renewals of these sessions until well after the timeout. The completion handler
-    // below sets the real time of the next renewal, but must first switch to another node.
-    sessions.forEach(session -> session.nextRenewal = sent + 2 * timeout);
+  /** Splits the sessions into groups that each fit into one request. */
+  private static List<List<Session>> batches(List<Session> sessions) {
+    var groups = new ArrayList<List<Session>>();
+    int first = 0;
+    int total = 0;
+    for (int i = 0; i < sessions.size(); i++) {
+      int size = SESSION_BYTES + sessions.get(i).leaseCheck().toString().getBytes(UTF_8).length;
+      if (total + size > REQUEST_BYTES_MAX) {
+        groups.add(sessions.subList(first, i));
+        first = i;
+        total = 0;
+      }
+      total += size;
+    }
+    groups.add(sessions.subList(first, sessions.size()));
+    return groups;
+  }
 
-    // The request stays open after the attempt has timed out. The timer below fails only a copy of
-    // the future, so a late response is still applied.
-    var attempt =
-        node.renewals
-            .send(cluster.prepare(node, request(sessions)), LATE_RESPONSE_FACTOR * timeout)
-            .thenAccept(raw -> apply(cluster.read(raw, sent), sessions, leases))
-            .copy();
-    Threads.unlessDone(
-        attempt,
-        timeout,
-        () ->
-            attempt.completeExceptionally(
-                new TimeoutException("timed out waiting for a response")));
-    attempt.whenComplete(
-        (done, error) -> {
-          if (error != null) {
+  /** One request and its hedged copies. The first successful response cancels the others. */
+  private final class Attempt {
+    private final List<Session> sessions;
+    private final Request request;
+    private final long timeout;
+    private final int hedges;
+    private final Node node = cluster.pick();
+    private final long started = Clock.now();
+    private final CompletableFuture<Void> succeeded = new CompletableFuture<>();
+
+    Attempt(List<Session> sessions) {
+      this.sessions = sessions;
+      request = request(sessions);
+      timeout =
+          sessions.stream().mapToLong(session -> session.ttl / 6).reduce(Node.TIMEOUT, Math::min);
+      hedges = isPrompt ? (int) Math.min(HEDGES_MAX, timeout / HEDGE_INTERVAL) : 0;
+    }
+
+    void start() {
+      // Block other renewals of these sessions until well after the hedged requests, which take up
+      // to another timeout. The end of the attempt sets the real time of the next renewal.
+      renewAgainAt(started + 3 * timeout);
+
+      // The timer fails only a copy of the future, so a late response is still applied.
+      var first = send(node).copy();
+      var late = new TimeoutException("timed out waiting for a response");
+      Threads.unlessDone(first, timeout, () -> first.completeExceptionally(late));
+      first.whenComplete(
+          (done, error) -> {
+            if (error == null) {
+              renewAgainAt(started + timeout);
+              return;
+            }
             cluster.avoid(node, Futures.cause(error));
-            warn(node.url + ": " + Futures.cause(error));
-          }
-          // After a failure, retry soon, but not immediately, which could cause a busy loop.
-          long next = sent + (error == null ? timeout : timeout / BACKOFF_DIVISOR);
-          sessions.forEach(session -> session.nextRenewal = next);
-        });
+            if (error == late) {
+              isPrompt = false;
+              hedge(1, late);
+            } else {
+              fail(Futures.cause(error));
+            }
+          });
+    }
+
+    private void hedge(int nth, TimeoutException late) {
+      if (succeeded.isDone()) {
+        renewAgainAt(started + timeout);
+      } else if (nth > hedges) {
+        fail(late);
+      } else {
+        send(cluster.nodes.get((cluster.nodes.indexOf(node) + nth) % cluster.nodes.size()));
+        long interval = timeout / hedges;
+        long jittered = ThreadLocalRandom.current().nextLong(interval / 2, interval);
+        Threads.after(jittered, () -> hedge(nth + 1, late));
+      }
+    }
+
+    private CompletableFuture<Void> send(Node to) {
+      long sent = Clock.now();
+      var exchange = to.renewals.send(cluster.prepare(to, request), LATE_RESPONSE_FACTOR * timeout);
+      succeeded.thenRun(() -> exchange.cancel(false));
+      return exchange.thenAccept(
+          raw -> {
+            apply(cluster.read(raw, sent), sessions);
+            isPrompt = Clock.now() - sent < timeout;
+            succeeded.complete(null);
+          });
+    }
+
+    private void fail(Throwable error) {
+      warn(node.url + ": " + error);
+      // Retry soon, but not immediately, which could cause a busy loop.
+      renewAgainAt(started + timeout / BACKOFF_DIVISOR);
+    }
+
+    private void renewAgainAt(long time) {
+      sessions.forEach(session -> session.nextRenewal = time);
+    }
   }
 
   private static Request request(List<Session> sessions) {
     var ids = new JsonArray();
-    sessions.forEach(session -> ids.add(session.id));
+    var checks = new JsonArray();
+    for (var session : sessions) {
+      ids.add(session.id);
+      checks.add(session.leaseCheck());
+    }
     var body = new JsonObject();
     body.add("sessions", ids);
+    body.add("checks", checks);
     return new Request("POST", "/v1/sessions/renew", body.toString(), null);
   }
 
-  private void apply(Response response, List<Session> sessions, int[] leases) {
+  private void apply(Response response, List<Session> sessions) {
     var results = response.body().getAsJsonArray("sessions");
     boolean hasErrors = false;
     for (int i = 0; i < sessions.size(); i++) {
       var result = results.get(i).getAsJsonObject();
       String error = Response.textOrEmpty(result, "error");
       if (error.isEmpty()) {
-        sessions.get(i).renewed(response, result, leases[i]);
+        sessions.get(i).renewed(response, result);
       } else {
         hasErrors = true;
         warn(error);

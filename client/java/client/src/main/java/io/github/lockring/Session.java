@@ -2,6 +2,7 @@ package io.github.lockring;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
+import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import java.lang.ref.WeakReference;
@@ -10,6 +11,7 @@ import java.time.Instant;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -26,6 +28,9 @@ import java.util.concurrent.CompletableFuture;
 final class Session {
   /** The settings with which a session is opened. Reusing a session requires equal settings. */
   record Settings(Duration ttl, Duration lockDelay) {}
+
+  /** A request that waits for a lock. Completing {@code response} aborts the request. */
+  private record Wait(String lock, CompletableFuture<Response> response) {}
 
   /** A session never returns to an earlier state. */
   enum State {
@@ -76,6 +81,15 @@ final class Session {
 
   private boolean hasWarned;
 
+  /**
+   * The highest fencing token of the earlier acquisitions in this session. After a restore, a
+   * renewal can report one of their leases as granted.
+   */
+  private volatile long released;
+
+  /** The latest request that has waited for a lock, or null. */
+  private volatile Wait wait;
+
   Session(String id, Settings settings, long expires) {
     this.id = id;
     this.settings = settings;
@@ -85,7 +99,9 @@ final class Session {
 
   /** Returns a new object for the same cluster session, for use by the next acquisition. */
   synchronized Session successor() {
-    return new Session(id, settings, expires);
+    var next = new Session(id, settings, expires);
+    next.released = fences.values().stream().reduce(released, Math::max);
+    return next;
   }
 
   /**
@@ -119,6 +135,31 @@ final class Session {
   /** Returns the permit index of each lease that has exactly one permit, by lock name. */
   synchronized Map<String, Integer> indexes() {
     return Map.copyOf(indexes);
+  }
+
+  /**
+   * Makes renewals look up a lock until {@code response} is complete, and completes it if a renewal
+   * reports the grant first. The request may get stuck at a frozen node, which the health probes
+   * cannot detect behind a load balancer.
+   */
+  void awaitGrant(String lock, CompletableFuture<Response> response) {
+    wait = new Wait(lock, response);
+  }
+
+  /** Returns the leases that the next renewal looks up, in the format of the request. */
+  synchronized JsonObject leaseCheck() {
+    var held = new JsonArray();
+    fences.forEach(
+        (lock, fence) -> {
+          var lease = new JsonObject();
+          lease.addProperty("lock", lock);
+          lease.addProperty("fence", fence);
+          held.add(lease);
+        });
+    var check = new JsonObject();
+    check.add("held", held);
+    currentWait().ifPresent(it -> check.addProperty("awaited", it.lock()));
+    return check;
   }
 
   /** Returns how much of the TTL has elapsed, according to the local deadline. */
@@ -164,12 +205,8 @@ final class Session {
                 shorten(response.localDeadline(millis), "the lease reached its maximum hold time"));
   }
 
-  /**
-   * Applies the result of a renewal. {@code leases} is the number of leases that the client knew of
-   * when it sent the renewal. If the cluster reports fewer, a lease no longer exists, usually
-   * because an operator broke the lock.
-   */
-  void renewed(Response response, JsonObject result, int leases) {
+  /** Applies the result of a renewal. */
+  void renewed(Response response, JsonObject result) {
     if (!isValid()) {
       return;
     }
@@ -177,13 +214,28 @@ final class Session {
     if (!cause.isEmpty()) {
       this.cause = cause;
       end(State.LOST, "the session ended: " + cause);
-    } else if (result.get("leases").getAsInt() < leases) {
+    } else if (result.has("missing") && !result.getAsJsonArray("missing").isEmpty()) {
       end(State.LOST, "the lease no longer exists, usually because an operator broke the lock");
     } else {
       Response.optional(result, "revoked")
           .map(JsonElement::getAsJsonArray)
           .ifPresent(all -> all.forEach(lease -> revoke(response, lease.getAsJsonObject())));
       extend(response.localDeadline(result.get("expires_in_ms")));
+      Response.optional(result, "granted")
+          .ifPresent(lease -> endWait(response, lease.getAsJsonObject()));
+    }
+  }
+
+  private Optional<Wait> currentWait() {
+    return Optional.ofNullable(wait).filter(it -> !it.response().isDone());
+  }
+
+  private void endWait(Response renewal, JsonObject lease) {
+    var current = currentWait().filter(it -> it.lock().equals(lease.get("lock").getAsString()));
+    if (current.isPresent() && lease.get("fence").getAsLong() > released) {
+      isReusable = false;
+      var grant = new Response(renewal.status(), lease, renewal.revision(), renewal.sent());
+      current.get().response().complete(grant);
     }
   }
 
