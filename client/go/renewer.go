@@ -231,7 +231,8 @@ func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration, h
 		for _, other := range nodes {
 			other.renewals.CloseIdleConnections()
 		}
-		for i := 1; i <= hedges && ctx.Err() == nil; i++ {
+		isLive := func(s *session) bool { return s.held.Err() == nil }
+		for i := 1; i <= hedges && ctx.Err() == nil && slices.ContainsFunc(sessions, isLive); i++ {
 			go send(nodes[(slices.Index(nodes, n)+i)%len(nodes)])
 			interval := timeout / time.Duration(hedges)
 			sleep(ctx, interval/2+rand.N(interval/2))

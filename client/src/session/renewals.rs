@@ -267,7 +267,7 @@ impl RenewalGroup {
         let hedge = async {
             // Dropping the set cancels its requests.
             let mut requests = JoinSet::new();
-            for nth in 0..hedges {
+            for nth in (0..hedges).take_while(|_| self.contains_any(sessions)) {
                 requests.spawn(send(endpoints.pick_nth(nth as usize)));
                 let interval = jittered(hedge_delay / hedges);
                 if let Ok(results) = timeout(interval, first_success(&mut requests)).await {
@@ -284,6 +284,11 @@ impl RenewalGroup {
                 self.record_results(sessions, started, results);
             }
         }
+    }
+
+    fn contains_any(&self, sessions: &[SessionId]) -> bool {
+        let schedules = locked(&self.schedules);
+        sessions.iter().any(|it| schedules.contains_key(it))
     }
 
     /// Sends one renewal request to `server`, and returns a separate result for each session.

@@ -113,6 +113,18 @@ async fn late_renewal_is_hedged_eight_times() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn renewal_is_not_hedged_after_its_session_has_ended() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    inject(ALWAYS, "/renew", Delay(3_600_000, 1));
+    pass(4_000).await;
+    guard.release().await.unwrap();
+    client.close().await.unwrap();
+    pass(10_000).await;
+    assert_eq!(sent("/renew").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn renewals_of_a_slow_cluster_are_hedged_only_once() {
     let client = start();
     let guard = client.lock("db").await.unwrap();

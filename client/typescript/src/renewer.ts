@@ -233,6 +233,7 @@ export class Renewer {
       this.#isPrompt = false;
       node.closeIdle();
       for (let nth = 1; nth <= hedges; nth++) {
+        if (!schedules.some(({ session }) => this.#schedules.has(session))) return;
         void send(nodes[(nodes.indexOf(node) + nth) % nodes.length]);
         await sleep((timeoutMs / hedges) * (0.5 + Math.random() / 2), []);
         if (succeeded.signal.aborted) return;

@@ -143,6 +143,8 @@ class Renewer:
             self._is_prompt = False
             self._cluster.avoid(node)
             for nth in range(1, hedges + 1):
+                if all(session.has_ended() for session in sessions):
+                    return
                 send(nodes[(nodes.index(node) + nth) % len(nodes)])
                 await asyncio.wait({succeeded}, timeout=timeout / hedges * random.uniform(0.5, 1.0))
                 if succeeded.done():

@@ -131,7 +131,7 @@ final class Renewer {
     }
 
     private void hedge(int nth, TimeoutException late) {
-      if (succeeded.isDone()) {
+      if (succeeded.isDone() || sessions.stream().noneMatch(Session::isValid)) {
         renewAgainAt(started + timeout);
       } else if (nth > hedges) {
         fail(late);
