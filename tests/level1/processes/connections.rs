@@ -58,14 +58,17 @@ async fn connections_above_the_limit_are_rejected_until_others_close() {
     let cluster = one_node_with("[limits]\nconnections_max = 20\n").await;
     let api = cluster.api(1);
     let mut connections = Vec::new();
-    for _ in 0..20 {
-        connections.push(TcpStream::connect(api.address()).await.unwrap());
-    }
+    // The first 20 connections may not be enough: the node rejects one of them if it has not yet
+    // noticed that an earlier connection has closed.
     let refused = wait_for("a refusal", TIMEOUT, async || {
+        for _ in 0..20 {
+            connections.push(TcpStream::connect(api.address()).await.unwrap());
+        }
         let answer = api.get("/v1/locks/x").await.ok()?;
         (answer.status == 429).then_some(())
     });
     refused.await.unwrap();
+    assert!(connections.len() <= 200, "{}", connections.len());
     drop(connections);
     wait_for("a free connection", TIMEOUT, async || {
         let answer = api.get("/v1/locks/x").await.ok()?;
