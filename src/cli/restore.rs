@@ -46,6 +46,8 @@ pub(super) struct Restore {
     #[arg(long, value_name = "HOST:PORT")]
     peer: Option<String>,
     /// Keep the sessions and their locks; they expire unless their clients renew them
+    ///
+    /// The sessions of ring members end in any case, and the members rejoin their rings.
     #[arg(long)]
     keep_sessions: bool,
     /// Restore into a test cluster while the original cluster is still running

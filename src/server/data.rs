@@ -182,7 +182,7 @@ pub fn restore(
         if !options.keep_sessions {
             let reason = format!("restored from the backup of revision {}", contents.revision);
             let reason = Reason::parse(&reason).expect("it is a short text");
-            let events = saved.end_sessions(&reason, cluster.idempotency_window);
+            let events = saved.end_all_sessions(&reason);
             record_history(dir, contents.revision, saved.machine.revision(), events)?;
         }
 

@@ -240,7 +240,8 @@ impl RenewalGroup {
         let started = BootTime::now();
         let server = endpoints.pick();
         let send = |server: Arc<Server>| {
-            let (group, batch) = (self.clone(), batch.clone());
+            let group = self.clone();
+            let batch = batch.clone();
             async move {
                 let sent = BootTime::now();
                 let results = group.renew_at(&server, &batch).await?;

@@ -114,6 +114,14 @@ impl Machine {
         RingState::new(self.rings.ring(name))
     }
 
+    /// Returns the sessions that have members on a ring, ordered by ID.
+    #[must_use]
+    pub fn ring_sessions(&self) -> Vec<SessionId> {
+        let mut sessions: Vec<_> = self.rings.sessions().collect();
+        sessions.dedup();
+        sessions
+    }
+
     /// The number of stalled members in all rings.
     #[must_use]
     pub fn stalled_members(&self) -> usize {

@@ -159,6 +159,11 @@ impl Table {
         derived.by_session == self.by_session
     }
 
+    /// Returns the sessions that have live members. A session appears once for each of its rings.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.by_session.keys().map(|(session, _)| *session)
+    }
+
     /// Returns the rings in which a session has live members.
     pub(crate) fn rings_of(&self, session: SessionId) -> Vec<RingName> {
         self.by_session

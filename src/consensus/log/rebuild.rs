@@ -14,7 +14,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use lockring_core::{Command, EndSession, Entry, Event, Machine, NodeId, Op, Reason};
+use lockring_core::{
+    Command, EndSession, Entry, Event, Machine, NodeId, Op, Reason, SessionId, limits,
+};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, LogIdOptionExt};
 
@@ -135,33 +137,54 @@ impl SavedState {
 
     /// Ends all sessions, including their leases and queued requests. Returns the resulting events,
     /// which carry `reason`.
-    pub fn end_sessions(&mut self, reason: &Reason, idempotency_window: u32) -> Vec<Event> {
+    pub fn end_all_sessions(&mut self, reason: &Reason) -> Vec<Event> {
+        let sessions = self.machine.sessions(None, None, usize::MAX);
+        let sessions: Vec<_> = sessions.into_iter().map(|view| view.session).collect();
+        self.end_sessions(&sessions, reason)
+    }
+
+    /// Ends the sessions of ring members, except for sessions that also hold a lock.
+    ///
+    /// A member's table can be newer than this state. If its renewals kept succeeding, the member
+    /// would go on serving slots that the new cluster assigns to another member. As for any session
+    /// that an operator ends, the slots stay reserved until the session would have expired.
+    fn end_ring_sessions(&mut self) {
+        let mut sessions = self.machine.ring_sessions();
+        sessions.retain(|session| self.machine.locks_held_by(*session).next().is_none());
+        let reason = Reason::parse("the cluster was restored or recovered").expect("it is short");
+        self.end_sessions(&sessions, &reason);
+    }
+
+    fn end_sessions(&mut self, sessions: &[SessionId], reason: &Reason) -> Vec<Event> {
         const SESSIONS_PER_ENTRY: usize = 1_000;
         // These entries are never stored in a log, so their term is arbitrary. The stamp and the
         // call to `apply` must use the same term, or the entry would be ignored.
         const OFFLINE_TERM: u64 = 0;
+        let end = |&session: &SessionId| Command {
+            request: None,
+            quotas: None,
+            op: Op::EndSession(EndSession {
+                session,
+                reason: reason.clone(),
+            }),
+        };
+
         let mut events = Vec::new();
+        let mut chunks = sessions.chunks(SESSIONS_PER_ENTRY);
         loop {
-            let sessions = self.machine.sessions(None, None, SESSIONS_PER_ENTRY);
+            let chunk = chunks.next().unwrap_or_default();
             // One entry ends only a limited number of leases and queued requests. The remainder
             // shows up as a deadline that is already due, so keep applying entries until no
             // deadline is due.
             let next_deadline = self.machine.next_deadline();
             let is_due = next_deadline.is_some_and(|at| at <= self.machine.clock());
-            if sessions.is_empty() && !is_due {
+            if chunk.is_empty() && !is_due {
                 return events;
             }
-            let end = |session| Command {
-                request: None,
-                quotas: None,
-                op: Op::EndSession(EndSession {
-                    session,
-                    reason: reason.clone(),
-                }),
-            };
             let entry = Entry {
-                idempotency_window,
-                commands: sessions.iter().map(|view| end(view.session)).collect(),
+                // Keep all stored outcomes. The new cluster's first entry sets the real window.
+                idempotency_window: limits::IDEMPOTENCY_WINDOW_MAX,
+                commands: chunk.iter().map(end).collect(),
                 ..Entry::tick(OFFLINE_TERM, self.machine.clock(), clock::wall_ms())
             };
             events.extend(self.machine.apply(OFFLINE_TERM, &entry).events);
@@ -189,6 +212,7 @@ impl SavedState {
     ) -> io::Result<()> {
         // Do not carry over node replacements that the old cluster had not finished.
         member.rejoining.clear();
+        self.end_ring_sessions();
         // The generation is a timestamp, from which the new fencing tokens and revisions derive.
         let generation_wall_ms = member.cluster_incarnation.generation;
         self.machine.skip_numbers(generation_wall_ms);

@@ -4,10 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use lockring_core::{ClusterTime, Entry, NodeId};
+use lockring_core::{
+    Addresses, ClusterTime, Entry, MemberName, NodeId, Op, RingName, RingOp, SessionEndCause,
+    Weight,
+};
 use tokio::time::timeout;
 
-use super::cluster::{Cluster, TIMEOUT, eventually, granted, open_session, peer};
+use super::cluster::{Cluster, TIMEOUT, eventually, granted, open_session, peer, send};
 use crate::clock;
 use crate::consensus::{OpenError, RaftSettings, SavedState};
 use crate::network::Rejection;
@@ -71,6 +74,38 @@ pub(super) fn recover(cluster: &Cluster, id: NodeId) {
         fs::remove_dir_all(directory.join(part)).unwrap();
     }
     saved.create_cluster(disk, &directory, id, member).unwrap();
+}
+
+/// A member that could still renew its session would keep serving the slots of its own table, which
+/// can be newer than the recovered one.
+#[tokio::test(start_paused = true)]
+async fn recovery_ends_the_sessions_of_ring_members_but_frees_no_lock() {
+    let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
+    let node = &cluster.nodes[&cluster.leader().await];
+    let member = open_session(node, 60_000).await;
+    let holder = open_session(node, 60_000).await;
+    let idle = open_session(node, 60_000).await;
+    granted(node, holder, "held").await;
+    for (session, name) in [(member, "member"), (holder, "holder")] {
+        let join = RingOp::Join {
+            ring: RingName::parse("carts").unwrap(),
+            member: MemberName::parse(name).unwrap(),
+            session,
+            weight: Weight::parse(1).unwrap(),
+            addresses: Addresses::default(),
+        };
+        send(node, Op::Ring(join)).await;
+    }
+
+    cluster.stop(1).await;
+    recover(&cluster, 1);
+    cluster.start(1).await;
+    let node = &cluster.nodes[&cluster.leader().await];
+    let cause = |session| node.view(|machine| machine.session(session).err());
+    assert_eq!(cause(member), Some(SessionEndCause::EndedByOperator));
+    assert_eq!(cause(holder), None);
+    assert_eq!(cause(idle), None);
+    cluster.stop_all().await;
 }
 
 #[tokio::test(start_paused = true)]
