@@ -200,6 +200,7 @@ type renewal struct {
 	Missing     []uint64 // the fencing tokens of the held leases that no longer exist
 	Granted     *struct {
 		lease
+		Mode         any
 		HoldEndsInMS *int64 `json:"hold_ends_in_ms"`
 	} // the lease on the awaited lock
 	Revoked []struct {

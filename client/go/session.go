@@ -3,6 +3,7 @@ package lockring
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -326,11 +327,21 @@ func (s *session) renewed(sent time.Duration, response renewal) {
 		s.end(errBroken)
 	default:
 		s.state.expires = max(s.state.expires, localDeadline(sent, response.ExpiresInMS))
-		if it := response.Granted; it != nil && it.Lock == s.state.awaited && it.Fence > s.released {
+		// A restore can bring back a lease or a queued request of an earlier acquisition.
+		it := response.Granted
+		if it != nil && it.Lock == s.state.awaited && s.isRequested(it.Mode) && it.Fence > s.released {
 			s.addLeases(sent, grant{Leases: []lease{it.lease}, HoldEndsInMS: it.HoldEndsInMS})
 			s.state.endWait(errGrantedByRenewal)
 		}
 	}
+}
+
+// isRequested reports whether mode, decoded from JSON, is the lock mode of this acquisition.
+func (s *session) isRequested(mode any) bool {
+	// Encoding cannot fail for strings and maps of numbers.
+	want, _ := json.Marshal(cmp.Or[any](s.mode, "exclusive"))
+	got, _ := json.Marshal(mode)
+	return string(got) == string(want)
 }
 
 // close asynchronously releases the session's locks and cancels its queued requests, then deletes

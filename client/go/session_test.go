@@ -48,11 +48,14 @@ func TestRenewalDeliversOnlyTheAwaitedGrant(t *testing.T) {
 	ctx, stop := s.awaitGrant(context.Background(), "b")
 	defer stop()
 	s.released = 1
-	renew(t, s, `{"granted": {"lock": "a", "fence": 5}}`)
-	if renew(t, s, `{"granted": {"lock": "b", "fence": 1}}`); ctx.Err() != nil {
+	renew(t, s, `{"granted": {"lock": "a", "mode": "exclusive", "fence": 5}}`)
+	renew(t, s, `{"granted": {"lock": "b", "mode": "exclusive", "fence": 1}}`)
+	s.mode = map[string]int{"permits": 1, "of": 5}
+	if renew(t, s, `{"granted": {"lock": "b", "mode": "shared", "fence": 2}}`); ctx.Err() != nil {
 		t.Error(s.state.fences)
 	}
-	renew(t, s, `{"granted": {"lock": "b", "fence": 2, "index": 3, "hold_ends_in_ms": 60000}}`)
+	renew(t, s, `{"granted": {"lock": "b", "mode": {"permits": 1, "of": 5}, "fence": 2,
+		"index": 3, "hold_ends_in_ms": 60000}}`)
 	if len(s.state.fences) != 1 || s.state.indexes["b"] != 3 ||
 		s.state.hardDeadline > now()+time.Minute || context.Cause(ctx) != errGrantedByRenewal {
 		t.Error(s.state.fences, s.state.indexes, context.Cause(ctx))

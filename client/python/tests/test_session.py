@@ -157,17 +157,17 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
 
         async def wait() -> Response:
             async def request() -> Response:
-                for fence in (1, 2):
-                    granted = {"lock": "a", "fence": fence}
+                for fence, mode in [(1, "exclusive"), (2, "shared"), (3, "exclusive")]:
+                    granted = {"lock": "a", "mode": mode, "fence": fence}
                     session.apply(boot_time(), {**self.row(), "granted": granted})
                 return await asyncio.Future()
 
             session.add([{"lock": "a", "fence": 1}])
             session.detach()
             session.is_reusable = True
-            return await session.wait_for("a", request())
+            return await session.wait_for("a", "exclusive", request())
 
-        self.assertEqual((await Call(wait())).body["fence"], 2)
+        self.assertEqual((await Call(wait())).body["fence"], 3)
         self.assertFalse(session.is_reusable)
 
 

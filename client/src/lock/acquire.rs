@@ -337,7 +337,7 @@ impl Acquisition {
                 result = self.request_one(acquired, want, wait) => result?,
                 // The request may be stuck at a frozen node, which the health checks cannot detect
                 // behind a load balancer.
-                (sent, lease) = validity.granted_by_renewal(&want.lock), if !wait.is_zero() => {
+                (sent, lease) = validity.granted_by_renewal(want), if !wait.is_zero() => {
                     acquired.is_in_doubt = true;
                     acquired.add(sent, lease);
                 }

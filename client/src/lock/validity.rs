@@ -18,7 +18,7 @@ use std::sync::Mutex;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use lockring_core::LockName;
+use lockring_core::Want;
 use tokio::sync::Notify;
 
 use crate::countdown::{BootTime, countdown_end, sleep_until};
@@ -126,13 +126,15 @@ impl Validity {
         .await
     }
 
-    /// Makes renewals look up `lock`, and waits until one of them reports that it was granted.
-    /// Returns when that renewal was sent, and the lease.
-    pub(super) async fn granted_by_renewal(&self, lock: &LockName) -> (BootTime, GrantedLease) {
-        self.update(|state| state.check.awaited = Some(lock.clone()));
+    /// Makes renewals look up the wanted lock, and waits until one of them reports that it was
+    /// granted. Returns when that renewal was sent, and the lease.
+    pub(super) async fn granted_by_renewal(&self, want: &Want) -> (BootTime, GrantedLease) {
+        self.update(|state| state.check.awaited = Some(want.lock.clone()));
         self.wait_for_state(|state| {
             let (sent, lease) = state.reported.as_ref()?;
-            (lease.lock == *lock).then(|| (*sent, (**lease).clone()))
+            // A restore can bring back a queued request of an earlier acquisition.
+            let is_wanted = lease.lock == want.lock && lease.mode == want.mode;
+            is_wanted.then(|| (*sent, (**lease).clone()))
         })
         .await
     }

@@ -291,7 +291,8 @@ export class Acquisition {
       deadline: this.#deadline,
       signals: this.#signals(session),
     };
-    return call.waitMs ? session.waitFor(name, call) : session.call<Grant>(call);
+    if (!call.waitMs) return session.call<Grant>(call);
+    return session.waitFor(name, mode ?? "exclusive", call);
   }
 
   #signals(session: Session): Signals {

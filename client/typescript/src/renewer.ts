@@ -50,6 +50,7 @@ export interface LeaseCheck {
 /** A lease, as a response to an acquire request or to a renewal reports it. */
 export interface Grant {
   lock: string;
+  mode: unknown;
   fence: number;
   index?: number | null;
   hold_ends_in_ms?: number | null;

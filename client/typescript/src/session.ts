@@ -12,6 +12,8 @@
  * even if a later renewal would succeed.
  */
 
+import { isDeepStrictEqual } from "node:util";
+
 import { bootTime, checkAt } from "./clock.js";
 import { type Call, type Cluster, isRefused, lockPath, type Response } from "./cluster.js";
 import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } from "./errors.js";
@@ -98,7 +100,7 @@ export class Session implements Renewable {
   #isReusable: boolean;
   #closed?: Promise<void>;
   /** The lock that a request is waiting for, and the function that ends the wait with a grant. */
-  #awaited?: { lock: string; grant: (response: Response<Grant>) => void };
+  #awaited?: { lock: string; mode: unknown; grant: (response: Response<Grant>) => void };
 
   constructor(context: Context, names: string[], unused: UnusedSession) {
     const { id, key, ttlMs, expiresAt } = unused;
@@ -161,7 +163,7 @@ export class Session implements Renewable {
    * that first. The request may get stuck at a frozen node, which the health probes cannot detect
    * behind a load balancer.
    */
-  waitFor(lock: string, call: Call): Promise<Response<Grant>> {
+  waitFor(lock: string, mode: unknown, call: Call): Promise<Response<Grant>> {
     const granted = new AbortController();
     return new Promise<Response<Grant>>((resolve, reject) => {
       const grant = (response: Response<Grant>): void => {
@@ -169,7 +171,7 @@ export class Session implements Renewable {
         resolve(response);
         granted.abort();
       };
-      this.#awaited = { lock, grant };
+      this.#awaited = { lock, mode, grant };
       const signals = [...(call.signals ?? []), granted.signal];
       this.call<Grant>({ ...call, signals }).then(resolve, reject);
     }).finally(() => (this.#awaited = undefined));
@@ -199,7 +201,9 @@ export class Session implements Renewable {
       this.#revoked.abort(error);
     }
     const { granted } = renewal;
-    if (granted && granted.lock === this.#awaited?.lock && granted.fence > this.#released) {
+    if (!granted || granted.lock !== this.#awaited?.lock) return;
+    // A restore can bring back a lease or a queued request of an earlier acquisition.
+    if (isDeepStrictEqual(granted.mode, this.#awaited.mode) && granted.fence > this.#released) {
       this.#awaited.grant({ status: 200, body: granted, sentAt });
     }
   }

@@ -351,7 +351,8 @@ class Acquisition:
         if wait > 0.0:
             fields["wait_ms"] = math.ceil(wait * 1000)
         request = session.post(path, fields, wait=wait, deadline=self._deadline)
-        response = await (session.wait_for(name, request) if wait > 0.0 else request)
+        mode = self.options.mode
+        response = await (session.wait_for(name, mode, request) if wait > 0.0 else request)
         if (left_ms := response.body.get("hold_ends_in_ms")) is not None:
             if wait > 0.0 and boot_time() > response.sent + _GRANT_AGE_MAX:
                 # The client counts the remaining hold time from when it sent the request, so time

@@ -53,6 +53,7 @@ class _Awaited(NamedTuple):
     """A wait for a lock, which a renewal can end by setting `grant`."""
 
     lock: str
+    mode: Any
     grant: "asyncio.Future[Response]"
 
 
@@ -135,7 +136,7 @@ class Session:
             "POST", path, fields, once=True, on_retry=on_retry, **times
         )
 
-    async def wait_for(self, lock: str, request: Awaitable[Response]) -> Response:
+    async def wait_for(self, lock: str, mode: Any, request: Awaitable[Response]) -> Response:
         """Returns the response to a waiting request, or the grant if a renewal reports it first.
 
         The request may be stuck at a frozen node, which the health probes cannot detect behind a
@@ -143,7 +144,7 @@ class Session:
         """
         task = create_task(request)
         grant: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        awaited = self.awaited = _Awaited(lock, grant)
+        awaited = self.awaited = _Awaited(lock, mode, grant)
         try:
             await asyncio.wait({task, grant}, return_when=asyncio.FIRST_COMPLETED)
             return (task if task.done() else grant).result()
@@ -230,8 +231,14 @@ class Session:
         self._apply_revocations()
         if sent > self.renewed:
             self._extend(sent, result["expires_in_ms"])
-        awaited, granted = self.awaited, result.get("granted", {})
-        if awaited and granted.get("lock") == awaited.lock and granted["fence"] > self._released:
+        awaited, granted = self.awaited, result.get("granted")
+        if (
+            awaited
+            and granted
+            # A restore can bring back a lease or a queued request of an earlier acquisition.
+            and (granted["lock"], granted["mode"]) == (awaited.lock, awaited.mode)
+            and granted["fence"] > self._released
+        ):
             self.awaited = None
             awaited.grant.set_result(Response(200, granted, sent))
 

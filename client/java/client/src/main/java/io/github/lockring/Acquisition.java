@@ -152,7 +152,7 @@ final class Acquisition {
     // Round up, so that the wait does not time out just before the deadline.
     var http = requestForNext(Math.min(NANOSECONDS.toMillis(waitLeft()) + 1, WAIT_MS_MAX));
     var response = call(http).startWaiting();
-    session.awaitGrant(nextName(), response);
+    session.awaitGrant(nextName(), request.mode(), response);
     response.whenComplete((value, error) -> cluster.waitLimiter.release());
     Runnable again = () -> Threads.after(Call.backoff(0), this::acquireNext);
     then(outcome(http, response), isGranted -> proceed(isGranted, again));

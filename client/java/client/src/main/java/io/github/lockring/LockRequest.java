@@ -172,6 +172,10 @@ public final class LockRequest {
     return names.stream().distinct().sorted(order).toList();
   }
 
+  JsonElement mode() {
+    return mode;
+  }
+
   Session.Settings settings(Duration defaultTtl) {
     return new Session.Settings(ttl == null ? defaultTtl : ttl, lockDelay);
   }

@@ -30,7 +30,7 @@ final class Session {
   record Settings(Duration ttl, Duration lockDelay) {}
 
   /** A request that waits for a lock. Completing {@code response} aborts the request. */
-  private record Wait(String lock, CompletableFuture<Response> response) {}
+  private record Wait(String lock, JsonElement mode, CompletableFuture<Response> response) {}
 
   /** A session never returns to an earlier state. */
   enum State {
@@ -142,8 +142,8 @@ final class Session {
    * reports the grant first. The request may get stuck at a frozen node, which the health probes
    * cannot detect behind a load balancer.
    */
-  void awaitGrant(String lock, CompletableFuture<Response> response) {
-    wait = new Wait(lock, response);
+  void awaitGrant(String lock, JsonElement mode, CompletableFuture<Response> response) {
+    wait = new Wait(lock, mode, response);
   }
 
   /** Returns the leases that the next renewal looks up, in the format of the request. */
@@ -231,7 +231,11 @@ final class Session {
   }
 
   private void endWait(Response renewal, JsonObject lease) {
-    var current = currentWait().filter(it -> it.lock().equals(lease.get("lock").getAsString()));
+    // A restore can bring back a lease or a queued request of an earlier acquisition.
+    var current =
+        currentWait()
+            .filter(it -> it.lock().equals(lease.get("lock").getAsString()))
+            .filter(it -> it.mode().equals(lease.get("mode")));
     if (current.isPresent() && lease.get("fence").getAsLong() > released) {
       isReusable = false;
       var grant = new Response(renewal.status(), lease, renewal.revision(), renewal.sent());
