@@ -133,7 +133,9 @@ impl Command {
             Self::Exists | Self::StrLen => Reply::Integer(0),
             Self::Ttl | Self::PTtl => Reply::Integer(-2),
             Self::Type => Reply::Simple("none".into()),
-            _ => Reply::error("TRYAGAIN the cache node that owns this key is unavailable"),
+            // Not `TRYAGAIN`, because go-redis then resends the whole pipeline, including the
+            // commands that other nodes have executed.
+            _ => Reply::error("UNAVAILABLE the cache node that owns this key is unavailable"),
         }
     }
 }
@@ -337,6 +339,19 @@ impl Plan {
             initial_reply: Some(Reply::Page(slots.end % SLOTS as u16, Vec::new())),
             remaining: RemainingOperations::Slots { slots, pattern },
         })
+    }
+
+    /// If this is an `MGET`, makes each operation produce a separate reply, and returns the number
+    /// of these replies.
+    pub(crate) fn unmerge_values(&mut self, request: Args<'_>) -> Option<usize> {
+        self.initial_reply
+            .take_if(|_| self.command == Command::Get)
+            .map(|_| request.len() - 1)
+    }
+
+    /// Whether the remaining operations have no effect other than separate replies.
+    pub(crate) const fn only_replies(&self) -> bool {
+        self.command.is_read() && self.initial_reply.is_none()
     }
 
     /// The next operation, if any. `request` must be the one that was parsed.

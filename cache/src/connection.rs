@@ -5,12 +5,12 @@
 //! no reply would retry the command.
 
 use std::future::pending;
-use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::{io, mem};
 
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
@@ -24,9 +24,11 @@ use crate::dispatch::{Dispatcher, Pause};
 use crate::forward::{Forwarder, Retry};
 use crate::input::Input;
 use crate::limits::{ALLOWANCE_BYTES, AUTH_TIMEOUT, READ_BYTES, WINDOW_BYTES};
+use crate::listen::Admission;
 use crate::node::Node;
 use crate::permits::Permits;
 use crate::queue::ReplyQueue;
+use crate::session::peer_nonce;
 use crate::stall::{BufferPressure, StallTimer, presumed_stalled};
 use crate::tls::{self, Stream};
 use crate::{peer_server, read_through};
@@ -39,6 +41,9 @@ use crate::{peer_server, read_through};
 const READ_AHEAD_AFTER: Duration = Duration::from_millis(250);
 /// How long a closing connection waits for the client to read the last reply and close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node with the maximum number of clients waits for a connection to identify itself as
+/// another cache node.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit that [`limit_unsent_bytes`] sets.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
@@ -71,12 +76,16 @@ struct WaitConditions {
     /// At least a window of input is buffered, and the dispatcher is not waiting for more.
     has_backlog: bool,
     has_output: bool,
+    /// The connection holds the overdraft and can repay some of it by completing its pending
+    /// replies, so it takes on no new work.
+    must_repay: bool,
 }
 
 impl WaitConditions {
     /// What the connection waits for, given what its last step was blocked on.
     const fn resolve(self, wait: Wait) -> Wait {
         match wait {
+            Wait::Room(_) | Wait::Client if self.must_repay && self.has_output => Wait::Client,
             // More permits would only produce more output for a client that is not reading.
             Wait::Room(_) if self.has_output && self.is_covered && !self.has_backlog => {
                 Wait::Client
@@ -92,6 +101,7 @@ impl WaitConditions {
     /// Whether the connection receives requests during this wait.
     const fn should_read(self, wait: Wait) -> bool {
         match wait {
+            _ if self.must_repay => false,
             Wait::Client => self.is_readable,
             Wait::Slot(_) => self.is_readable && self.is_covered && self.needs_input,
             Wait::Room(_) | Wait::Nothing => false,
@@ -133,28 +143,66 @@ struct Sender {
     blocked_since: Option<Instant>,
 }
 
-/// Serves a client until either side closes the connection. Errors are not returned, because they
-/// affect only this client, which sees the connection close.
-pub(crate) async fn serve(node: Arc<Node>, stream: TcpStream) {
-    let accepted = async {
+/// Serves a client or another cache node, until either side closes the connection.
+pub(crate) async fn serve(node: Arc<Node>, stream: TcpStream, admission: Admission) {
+    let is_full = matches!(admission, Admission::Provisional(_));
+    let client = async {
         stream.set_nodelay(true)?;
         limit_unsent_bytes(&stream)?;
         let address = stream.peer_addr()?;
         let stream = tls::accept(node.config.tls.as_ref(), stream).await?;
-        io::Result::Ok((address, stream))
-    };
-    let (address, stream) = match accepted.await {
-        Ok(accepted) => accepted,
-        Err(error) => {
-            tracing::debug!(%error, "cannot accept a client connection");
-            return;
+        if is_full {
+            reject_client(&node, stream).await
+        } else {
+            serve_client(&node, stream, address).await
         }
     };
+    // A peer frees its place after the handshake.
+    let result = match admission.run(client).await {
+        Some(Ok(Some(peer))) => peer_server::serve(&node, peer).await,
+        Some(Ok(None)) | None => Ok(()),
+        Some(Err(error)) => Err(error),
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "connection failed");
+    }
+}
 
+/// Closes a connection for which the node has no room. However, if the caller proves to be another
+/// cache node, returns the stream instead.
+async fn reject_client(node: &Node, mut stream: Stream) -> io::Result<Option<Stream>> {
+    let mut input = Input::new();
+    let first_request = async {
+        while input.parse() == Ok(false) && input.len() < READ_BYTES {
+            if input.read(&mut stream, READ_BYTES).await? == 0 {
+                break;
+            }
+        }
+        io::Result::Ok(input.parse() == Ok(true))
+    };
+    if let Ok(Ok(true)) = timeout(FIRST_REQUEST_TIMEOUT, first_request).await
+        && let Some(nonce) = peer_nonce(input.request())
+    {
+        return peer_server::accept(node, stream, &nonce).await.map(Some);
+    }
+    stream
+        .write_all(b"-ERR max number of clients reached\r\n")
+        .await?;
+    close(stream).await.map(|()| None)
+}
+
+/// Serves requests, and then closes the connection. However, if the client proves to be another
+/// cache node, returns the stream instead.
+pub(crate) async fn serve_client(
+    node: &Node,
+    stream: Stream,
+    address: SocketAddr,
+) -> io::Result<Option<Stream>> {
+    let _delays_shutdown = node.clients.token();
     let id = node.counters.connections.fetch_add(1, Ordering::Relaxed) + 1;
     let (reader, writer) = tokio::io::split(stream);
-    let connection = Connection {
-        node: &node,
+    let mut connection = Connection {
+        node,
         address,
         reader,
         sender: Sender {
@@ -164,39 +212,25 @@ pub(crate) async fn serve(node: Arc<Node>, stream: TcpStream) {
         },
         state: ClientState::Open,
         input: Input::new(),
-        dispatcher: Dispatcher::new(&node, id),
+        dispatcher: Dispatcher::new(node, id),
         queue: ReplyQueue::default(),
         forwarder: Forwarder::default(),
         permits: node.pool.permits(),
         stall_timer: StallTimer::new(),
         auth_deadline: Some(Instant::now() + AUTH_TIMEOUT),
     };
-    // An error affects only this client, which sees the connection close.
-    let _ = connection.run().await;
-    node.counters.disconnections.fetch_add(1, Ordering::Relaxed);
+    connection.serve_requests().await;
+
+    drop((connection.permits, connection.queue));
+    let stream = connection.reader.unsplit(connection.sender.writer);
+    match (connection.state, connection.dispatcher.peer_nonce) {
+        (ClientState::Gone, _) => Ok(None),
+        (_, None) => close(stream).await.map(|()| None),
+        (_, Some(nonce)) => peer_server::accept(node, stream, &nonce).await.map(Some),
+    }
 }
 
 impl Connection<'_> {
-    /// Serves requests, and then closes the connection. If the client has identified itself as a
-    /// cache node, the connection continues with the peer protocol instead.
-    async fn run(mut self) -> io::Result<()> {
-        let node = self.node;
-        let client_token = node.clients.token();
-        self.serve_requests().await;
-
-        drop((self.permits, self.queue));
-        let stream = self.reader.unsplit(self.sender.writer);
-        match (self.state, self.dispatcher.peer_nonce) {
-            (ClientState::Gone, _) => Ok(()),
-            (_, None) => close(stream).await,
-            (_, Some(nonce)) => {
-                // Shutdown waits for clients, but not for other cache nodes.
-                drop(client_token);
-                peer_server::serve(node, stream, &nonce).await
-            }
-        }
-    }
-
     /// Runs the request loop. Returns when no more requests will be served and all replies have
     /// been sent or discarded.
     async fn serve_requests(&mut self) {
@@ -208,7 +242,9 @@ impl Connection<'_> {
             if self.dispatcher.requests > 0 {
                 node.scheduler.wait_for_turn().await;
             }
-            if self.state == ClientState::Gone || node.stopping.is_cancelled() {
+            if self.state == ClientState::Gone {
+                self.dispatcher.abandon();
+            } else if node.stopping.is_cancelled() {
                 self.dispatcher.close();
             }
 
@@ -241,6 +277,8 @@ impl Connection<'_> {
     /// to pause.
     fn dispatch(&mut self) -> Pause {
         let room = match self.auth_deadline {
+            // The overdraft goes to the operations that are already waiting.
+            None if self.permits.is_overdrawn() && !self.queue.is_empty() => 0,
             None => self.permits.reserve_room(self.memory()),
             // Before authentication, only the allowance is available, minus space for one read.
             Some(_) => (ALLOWANCE_BYTES - READ_BYTES).saturating_sub(self.queue.memory()),
@@ -269,6 +307,7 @@ impl Connection<'_> {
 
         let node = self.node;
         let retry = self.forwarder.run_round(node, &mut self.queue, room).await;
+        self.dispatcher.has_advanced = true;
         if let Some(origin) = &node.origin {
             // The size of a value from the origin is unknown in advance, so loading it can take the
             // connection's memory usage above its permits. To keep this excess from accumulating,
@@ -289,12 +328,7 @@ impl Connection<'_> {
         pause: Pause,
         stopping: Pin<&mut WaitForCancellationFuture<'_>>,
     ) {
-        let memory = self.memory();
-        let is_authenticated = self.auth_deadline.is_none();
-        let is_covered = !is_authenticated || self.permits.settle(memory);
-        if !self.permits.holds_any() {
-            self.stall_timer.reset();
-        }
+        let is_covered = self.settle(pause);
         if matches!(wait, Wait::Nothing) {
             return;
         }
@@ -304,22 +338,29 @@ impl Connection<'_> {
         let needs_input = pause == Pause::Input;
         let has_backlog = self.input.len() >= WINDOW_BYTES && !needs_input;
         let has_output = self.has_output();
+        let blocked_since =
+            has_output.then(|| *self.sender.blocked_since.get_or_insert(Instant::now()));
+        let read_ahead_at = blocked_since.map(|since| since + READ_AHEAD_AFTER);
+        // A client that sends its whole pipeline first cannot help to repay the overdraft.
+        let must_repay = self.permits.is_overdrawn()
+            && self.has_pending_replies()
+            && read_ahead_at.is_none_or(|at| Instant::now() < at);
         let conditions = WaitConditions {
-            is_authenticated,
+            is_authenticated: self.auth_deadline.is_none(),
             is_covered,
             is_readable: self.state == ClientState::Open && !is_input_full,
             needs_input,
             has_backlog,
             has_output,
+            must_repay,
         };
         let wait = conditions.resolve(wait);
         let should_read = conditions.should_read(wait);
 
-        let blocked_since =
-            has_output.then(|| *self.sender.blocked_since.get_or_insert(Instant::now()));
+        let memory = self.memory();
         let read = async {
-            if let Some(since) = blocked_since.filter(|_| has_backlog) {
-                sleep_until(since + READ_AHEAD_AFTER).await;
+            if has_backlog {
+                OptionFuture::from(read_ahead_at.map(sleep_until)).await;
             }
             self.input.read(&mut self.reader, input_bytes_max).await
         };
@@ -330,10 +371,15 @@ impl Connection<'_> {
                     let unread_since = blocked_since.filter(|_| self.permits.holds_any());
                     let stalled =
                         unread_since.map(|since| presumed_stalled(since, &self.node.stalls));
+                    // Request some extra room, so that the next step can run more than one
+                    // operation.
+                    let extra = if has_backlog {
+                        WINDOW_BYTES
+                    } else {
+                        ALLOWANCE_BYTES
+                    };
                     tokio::select! {
-                        // Request some extra room, so that the next step can run more than one
-                        // operation.
-                        () = self.permits.cover(memory + bytes + ALLOWANCE_BYTES) => {}
+                        () = self.permits.cover(memory + bytes + extra) => {}
                         Some(reason) = OptionFuture::from(stalled) => return Some(reason),
                     }
                 }
@@ -344,6 +390,7 @@ impl Connection<'_> {
                 Wait::Client if self.permits.holds_any() => {
                     let pressure = || BufferPressure {
                         is_contended: self.permits.is_contended(),
+                        is_backlog_needed: self.permits.is_backlog_needed(),
                         is_input_full,
                     };
                     return Some(self.stall_timer.expired(pressure).await);
@@ -352,16 +399,12 @@ impl Connection<'_> {
             }
             None
         };
-        let auth_timeout = async {
-            match self.auth_deadline {
-                Some(deadline) => sleep_until(deadline).await,
-                None => pending().await,
-            }
-        };
+        let auth_timeout = OptionFuture::from(self.auth_deadline.map(sleep_until));
+        let not_reading = OptionFuture::from(read_ahead_at.filter(|_| must_repay).map(sleep_until));
 
         tokio::select! {
             biased;
-            () = auth_timeout => self.state = ClientState::Gone,
+            Some(()) = auth_timeout => self.state = ClientState::Gone,
             sent = self.sender.send(&mut self.queue.output), if has_output => self.record_io(sent),
             read = read, if should_read => match read {
                 Ok(0) => self.state = ClientState::HalfClosed,
@@ -373,8 +416,48 @@ impl Connection<'_> {
                 self.node.stalls.notify_waiters();
                 self.state = ClientState::Gone;
             },
+            Some(()) = not_reading => {}
             () = stopping, if !self.node.stopping.is_cancelled() => {}
         }
+    }
+
+    /// Adjusts the permits to the memory in use. Returns whether the connection may use that much.
+    fn settle(&mut self, pause: Pause) -> bool {
+        if self.auth_deadline.is_some() {
+            return true;
+        }
+        let memory = self.memory();
+        let has_more_work = !self.queue.is_empty() || !matches!(pause, Pause::Input | Pause::End);
+        let is_in_turn = self.permits.is_in_turn();
+        if has_more_work && is_in_turn && self.permits.allows(memory) {
+            return true;
+        }
+
+        // Once the results of its work have been sent, it is the next connection's turn. The
+        // overdraft does not wait for a client that reads slowly or not at all.
+        let is_blocked = |since: Instant| since.elapsed() >= READ_AHEAD_AFTER;
+        let is_slow = !is_in_turn
+            && self.permits.is_overdrawn()
+            && self.sender.blocked_since.is_some_and(is_blocked);
+        if (!self.has_output() || is_slow) && mem::take(&mut self.dispatcher.has_advanced) {
+            let used = memory - self.input.bytes_missing();
+            self.permits.end_turn(used);
+            // An open transaction keeps the overdraft, because it only grows until it is complete.
+            let is_in_transaction = self.dispatcher.memory() > 0;
+            if !is_in_transaction && self.permits.try_defer(used) {
+                self.stall_timer.reset();
+            }
+        }
+
+        let is_covered = self.permits.settle(memory);
+        if !self.permits.holds_any() {
+            self.stall_timer.reset();
+        }
+        is_covered
+    }
+
+    fn has_pending_replies(&self) -> bool {
+        self.has_output() || !self.queue.is_empty()
     }
 
     fn memory(&self) -> usize {

@@ -52,6 +52,9 @@ pub(crate) struct Dispatcher<'a> {
     transaction: Option<Transaction>,
     /// The number of requests that have been started.
     pub(crate) requests: u64,
+    /// Set whenever an operation or a request has been dispatched or forwarded. The
+    /// connection resets it.
+    pub(crate) has_advanced: bool,
     is_closing: bool,
     /// The handshake nonce, if the client has identified itself as a cache node.
     pub(crate) peer_nonce: Option<Bytes>,
@@ -65,6 +68,7 @@ impl<'a> Dispatcher<'a> {
             plan: None,
             transaction: None,
             requests: 0,
+            has_advanced: false,
             is_closing: false,
             peer_nonce: None,
         }
@@ -85,6 +89,13 @@ impl<'a> Dispatcher<'a> {
     /// Stops dispatching new requests. A request that has already started is still completed.
     pub(crate) const fn close(&mut self) {
         self.is_closing = true;
+    }
+
+    /// Like [`Self::close`], for a client that is gone. Also skips the rest of an `MGET`, whose
+    /// reply has no size limit.
+    pub(crate) fn abandon(&mut self) {
+        self.plan.take_if(|plan| plan.only_replies());
+        self.close();
     }
 
     /// Dispatches requests from the input until their results have used up `room` bytes, or until
@@ -109,6 +120,7 @@ impl<'a> Dispatcher<'a> {
             if let Err(RoomNeeded(needed)) = self.step(store, input.request(), queue, room_left) {
                 return Pause::Room(needed);
             }
+            self.has_advanced = true;
             if self.plan.is_none() {
                 input.advance();
             }
@@ -193,8 +205,13 @@ impl<'a> Dispatcher<'a> {
             Ok(None)
         };
         let handled = planned.and_then(|plan| match plan {
-            Some(plan) => {
-                if let Some(initial) = plan.initial_reply.clone() {
+            Some(mut plan) => {
+                // Send the values of an `MGET` as they are read, unless a later value could still
+                // fail the whole reply: at the origin, or at a transaction's size limit.
+                let may_fail = node.origin.is_some() || self.transaction.is_some();
+                if !may_fail && let Some(values) = plan.unmerge_values(request) {
+                    queue.push(Entry::ArrayHeader(values));
+                } else if let Some(initial) = plan.initial_reply.clone() {
                     self.push(Entry::BeginMerge(initial), queue);
                 }
                 self.plan = Some(plan);

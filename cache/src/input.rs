@@ -36,7 +36,12 @@ impl Input {
     /// Counting these bytes makes the connection request all permits for a large value in a single
     /// acquisition, instead of holding some permits while it waits for the rest.
     pub(crate) fn memory(&self) -> usize {
-        self.buffer.memory() + self.parser.memory() + self.parser.bytes_missing(self.len())
+        self.buffer.memory() + self.parser.memory() + self.bytes_missing()
+    }
+
+    /// The bytes of the current argument that have not arrived yet.
+    pub(crate) fn bytes_missing(&self) -> usize {
+        self.parser.bytes_missing(self.len())
     }
 
     /// Parses as far as possible. Returns whether the first request is complete.
@@ -73,8 +78,7 @@ impl Input {
         reader: &mut (impl AsyncRead + Unpin),
         len_max: usize,
     ) -> io::Result<usize> {
-        let missing = self.parser.bytes_missing(self.len());
-        let limit = missing.min(len_max).max(READ_BYTES);
+        let limit = self.bytes_missing().min(len_max).max(READ_BYTES);
         self.buffer.tail().reserve(limit);
         reader.take(limit as u64).read_buf(self.buffer.tail()).await
     }

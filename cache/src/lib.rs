@@ -52,6 +52,9 @@
 //!
 //! # Backpressure
 //!
+//! **Every waiting command completes after a bounded amount of other work**, whatever healthy
+//! clients do. `tests/fairness.rs` checks this invariant.
+//!
 //! Apart from a small allowance, every byte that a connection buffers needs a permit from one pool
 //! (`permits.rs`). A connection that cannot get permits waits, so no command fails because of the
 //! memory that other clients use.
@@ -68,13 +71,22 @@
 //! a command without keys, and the values that are being loaded from the origin
 //! (`read_through.rs`).
 //!
-//! Waiting for memory could cause deadlock or starvation in four ways, which are prevented as
+//! Waiting for memory could cause deadlock or starvation in six ways, which are prevented as
 //! follows:
 //!
 //! - **Connections that wait for each other.** Half-read requests and open transactions can hold
 //!   the whole pool. So one connection at a time, the one that has waited longest, gets the
 //!   *overdraft*: it may exceed the pool until its usage is covered by permits again. Its usage is
 //!   still bounded by the limits on requests, transactions and replies.
+//! - **Clients that never pause.** Connections take turns. Freed permits go to waiting connections
+//!   in FIFO order. A connection that has waited may reuse its memory for 10 ms. After that, it
+//!   completes its replies and returns its permits before it waits for more. The holder of the
+//!   overdraft reads and starts nothing new while it has pending replies, unless its client does
+//!   not read (see below).
+//! - **Long backlogs.** A large `MGET` or pipeline stays in the input buffer for many turns. If it
+//!   was read under the overdraft, it is charged to a separate reserve of *backlog permits* at the
+//!   end of the turn. If that reserve is exhausted, the connection keeps the overdraft, and counts
+//!   as one slow transfer (`stall.rs`).
 //! - **Nodes that wait for each other.** Serving another node never needs permits
 //!   (`peer_server.rs`). A node runs one call per peer connection at a time, and the caller has
 //!   already reserved the memory for the response.
@@ -134,12 +146,13 @@ mod session;
 mod transaction;
 mod dispatch;
 mod stall;
-mod connection;
 mod listen;
+mod connection;
 mod metrics;
 mod serve;
 
 pub use config::Config;
+pub use metrics::prometheus_text;
 pub use migration::ReachabilityError;
 pub use origin::OriginUrlError;
 pub use serve::{ListenAddresses, ServeError, run};

@@ -18,8 +18,11 @@ pub(crate) const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// How long a client has to authenticate before it is disconnected.
 pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of connections to one listener.
-pub(crate) const CONNECTIONS_MAX: usize = 10_000;
+/// Maximum number of client connections. Connections from other nodes do not count.
+pub(crate) const CLIENTS_MAX: usize = 10_000;
+/// Maximum number of further connections that may yet prove to be from other nodes. Also limits the
+/// connections to the metrics listener.
+pub(crate) const PROVISIONAL_MAX: usize = 256;
 
 /// Maximum number of a transaction's operations that one node is guaranteed to run atomically.
 ///
@@ -36,6 +39,12 @@ pub(crate) const POOL_CLASSES: [(usize, usize); 3] = [
     (2 << 20, 64 << 20),
     (usize::MAX, 64 << 20),
 ];
+
+/// The number of backlog permits, in bytes. See `permits.rs`.
+pub(crate) const BACKLOG_BYTES: usize = 64 << 20;
+
+/// How long a connection that has waited for memory may reuse it for further requests.
+pub(crate) const TURN: Duration = Duration::from_millis(10);
 
 /// The memory that each connection may use without permits, so that small commands never wait.
 pub(crate) const ALLOWANCE_BYTES: usize = 32 << 10;
@@ -57,7 +66,7 @@ pub(crate) const TIME_SLICE: Duration = Duration::from_millis(2);
 /// while its buffered requests have reached [`MESSAGE_BYTES_MAX`].
 pub(crate) const CLIENT_IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// The total time for which a slow client may keep other clients waiting for memory, even if it is
+/// How long a slow client may keep other clients waiting for memory at a stretch, even if it is
 /// making progress.
 pub(crate) const CLIENT_SLOW_MAX: Duration = Duration::from_secs(30);
 

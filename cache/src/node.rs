@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
+use crate::limits::POOL_CLASSES;
 use crate::origin::{Origin, OriginUrlError};
 use crate::peer::{Peer, Peers};
 use crate::permits::Pool;
@@ -62,7 +63,6 @@ pub(crate) struct Node {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) connections: AtomicU64,
-    pub(crate) disconnections: AtomicU64,
     pub(crate) commands: AtomicU64,
     /// Operations that were sent to other nodes, including retries.
     pub(crate) forwarded: AtomicU64,
@@ -134,7 +134,7 @@ impl Node {
 
         Ok(Self {
             store: Mutex::new(Store::new(config.memory, expired_retention_ms)),
-            pool: Pool::new(),
+            pool: Pool::new(POOL_CLASSES),
             stalls: Notify::new(),
             scheduler: Scheduler::new(),
             peers: peers(),

@@ -24,12 +24,16 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// interval, so that the caller's idle timeout does not expire.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Serves a peer connection. `nonce` is the nonce from the peer's `LOCKRING.PEER` command.
-pub(crate) async fn serve(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::Result<()> {
+/// Completes the handshake. `nonce` is the nonce from the peer's `LOCKRING.PEER` command.
+pub(crate) async fn accept(node: &Node, mut stream: Stream, nonce: &[u8]) -> io::Result<Stream> {
     let me = node.identity();
     let handshake = node.peers.accept(&mut stream, &me, nonce, node.uptime_ms());
     timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+    Ok(stream)
+}
 
+/// Serves a peer connection after the handshake.
+pub(crate) async fn serve(node: &Node, stream: Stream) -> io::Result<()> {
     let (mut requests, mut out) = frames(stream);
     let scheduler = Scheduler::new();
     let frame = |response| {

@@ -1,13 +1,16 @@
 //! The pool of memory permits that applies backpressure to client connections.
 //!
 //! One permit covers one byte. The crate documentation explains how connections use the pool, and
-//! why it cannot deadlock.
+//! why none of them can deadlock or starve.
 
 use std::ptr;
 
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 
-use crate::limits::{ALLOWANCE_BYTES, POOL_CLASSES, WINDOW_BYTES};
+use crate::limits::{ALLOWANCE_BYTES, BACKLOG_BYTES, POOL_CLASSES, READ_BYTES, TURN, WINDOW_BYTES};
 
 /// The memory permits that all client connections of a node share.
 ///
@@ -19,6 +22,13 @@ pub(crate) struct Pool {
     /// The connection that holds this lock may use memory without permits. This prevents a deadlock
     /// in which all connections hold some permits and wait for more.
     overdraft: Mutex<()>,
+    /// Permits for requests that were read under the overdraft, and are not finished at the end of
+    /// the turn. Nobody waits for these permits.
+    backlog: Semaphore,
+    /// How long connections have waited for permits or the overdraft, in seconds.
+    pub(crate) waits: Histogram,
+    /// The number of connections that are waiting now.
+    pub(crate) waiting: Gauge,
 }
 
 #[derive(Debug)]
@@ -36,18 +46,52 @@ struct Class {
 pub(crate) struct Permits<'a> {
     pool: &'a Pool,
     held: Option<(&'a Class, SemaphorePermit<'a>)>,
-    overdraft: Option<MutexGuard<'a, ()>>,
+    backlog: Option<SemaphorePermit<'a>>,
+    overdraft: Option<Overdraft<'a>>,
+    /// The end of the turn that the connection has waited for.
+    turn_ends_at: Option<Instant>,
+}
+
+/// The right to use memory without permits.
+#[derive(Debug)]
+struct Overdraft<'a> {
+    _turn: MutexGuard<'a, ()>,
+    /// The total memory that the connection may use. Like permits, the limit grows only on request,
+    /// and shrinks with the connection's usage.
+    bytes_max: usize,
+}
+
+/// Records a wait in the pool's metrics, even if the wait is cancelled.
+struct WaitTimer<'a>(&'a Pool, Instant);
+
+impl<'a> WaitTimer<'a> {
+    fn start(pool: &'a Pool) -> Self {
+        pool.waiting.inc();
+        Self(pool, Instant::now())
+    }
+}
+
+impl Drop for WaitTimer<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.dec();
+        self.0.waits.observe(self.1.elapsed().as_secs_f64());
+    }
 }
 
 impl Pool {
-    pub(crate) fn new() -> Self {
+    /// Creates a pool. See [`POOL_CLASSES`] for the argument.
+    pub(crate) fn new(classes: [(usize, usize); POOL_CLASSES.len()]) -> Self {
         Self {
-            classes: POOL_CLASSES.map(|(connection_bytes_max, size)| Class {
+            classes: classes.map(|(connection_bytes_max, size)| Class {
                 connection_bytes_max,
                 size,
                 free: Semaphore::new(size),
             }),
             overdraft: Mutex::new(()),
+            backlog: Semaphore::new(BACKLOG_BYTES),
+            waiting: Gauge::default(),
+            // From 1 ms to 66 s.
+            waits: Histogram::new(exponential_buckets(0.001, 4.0, 9)),
         }
     }
 
@@ -56,8 +100,14 @@ impl Pool {
         Permits {
             pool: self,
             held: None,
+            backlog: None,
             overdraft: None,
+            turn_ends_at: None,
         }
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.classes.iter().any(Class::has_waiters)
     }
 
     fn class_for(&self, bytes: usize) -> &Class {
@@ -81,32 +131,42 @@ impl Class {
 impl<'a> Permits<'a> {
     /// Whether the connection uses more than its allowance.
     pub(crate) const fn holds_any(&self) -> bool {
-        self.held.is_some() || self.overdraft.is_some()
+        self.held.is_some() || self.backlog.is_some() || self.overdraft.is_some()
+    }
+
+    /// Whether the connection holds the overdraft.
+    pub(crate) const fn is_overdrawn(&self) -> bool {
+        self.overdraft.is_some()
     }
 
     /// Whether another connection is waiting for the permits or the overdraft that this connection
     /// holds.
     pub(crate) fn is_contended(&self) -> bool {
         if self.overdraft.is_some() {
-            return self.pool.classes.iter().any(Class::has_waiters);
+            return self.pool.has_waiters();
         }
         self.held
             .as_ref()
             .is_some_and(|(class, _)| class.has_waiters())
     }
 
+    /// Whether the connection holds backlog permits that a waiting connection may soon need.
+    pub(crate) fn is_backlog_needed(&self) -> bool {
+        self.backlog.is_some() && self.pool.has_waiters()
+    }
+
     /// Reserves room for one step of a connection that uses `used` bytes, without waiting. Returns
     /// how many more bytes the connection may use, which can be 0.
     pub(crate) fn reserve_room(&mut self, used: usize) -> usize {
-        if self.overdraft.is_some() {
-            return usize::MAX;
+        if let Some(overdraft) = &self.overdraft {
+            return overdraft.bytes_max.saturating_sub(used);
         }
 
         // The connection may not need this room, so it reserves only from `spare`: the free permits
         // in excess of half of the size class. The reservation shrinks linearly with `spare`. It is
         // `WINDOW_BYTES` if the class is completely free, half of that if the class is 75% free,
         // and 0 if at most 50% is free.
-        let class = self.pool.class_for(used + WINDOW_BYTES);
+        let class = self.class_for(used + WINDOW_BYTES);
         let spare = class
             .free
             .available_permits()
@@ -125,10 +185,14 @@ impl<'a> Permits<'a> {
     /// Returns whether the connection may use that much memory. If not, the connection must
     /// [wait](Self::cover) before it uses more.
     pub(crate) fn settle(&mut self, used: usize) -> bool {
-        if used <= ALLOWANCE_BYTES {
+        self.shrink_backlog(used);
+        if used <= self.covered_outside_classes() {
             self.held = None;
-        } else if !self.try_hold(self.pool.class_for(used), used) && used > self.covered() {
-            return self.overdraft.is_some();
+        } else if !self.try_hold(self.class_for(used), used) && used > self.covered() {
+            return self.overdraft.as_mut().is_some_and(|overdraft| {
+                overdraft.bytes_max = overdraft.bytes_max.min(used);
+                used == overdraft.bytes_max
+            });
         }
 
         let surplus = self.covered().saturating_sub(used);
@@ -139,14 +203,62 @@ impl<'a> Permits<'a> {
         true
     }
 
+    /// Whether the connection has recently finished a wait. It may then keep what it has obtained
+    /// for further requests, instead of waiting for each one.
+    pub(crate) fn is_in_turn(&self) -> bool {
+        self.turn_ends_at.is_some_and(|at| Instant::now() < at)
+    }
+
+    /// Whether the connection has already obtained the right to use `bytes`.
+    pub(crate) fn allows(&self, bytes: usize) -> bool {
+        let overdraft = self.overdraft.as_ref();
+        bytes <= overdraft.map_or_else(|| self.covered(), |it| it.bytes_max)
+    }
+
+    /// Releases everything that the connection does not need for its `used` bytes, so that its next
+    /// request has to wait behind those of other connections.
+    ///
+    /// This repays the overdraft even if one read is not covered yet. Any connection may owe that
+    /// much.
+    pub(crate) fn end_turn(&mut self, used: usize) {
+        self.turn_ends_at = None;
+        self.settle(used);
+        if used <= self.covered() + READ_BYTES {
+            self.overdraft = None;
+        }
+    }
+
+    /// Repays the overdraft with backlog permits, if the connection holds it. Returns `false` if
+    /// too few of them are left.
+    pub(crate) fn try_defer(&mut self, used: usize) -> bool {
+        if self.overdraft.is_none() {
+            return true;
+        }
+        let debt = u32::try_from(used.saturating_sub(self.covered())).unwrap_or(u32::MAX);
+        let Ok(mut permits) = self.pool.backlog.try_acquire_many(debt) else {
+            return false;
+        };
+        if let Some(earlier) = self.backlog.take() {
+            permits.merge(earlier);
+        }
+        self.backlog = Some(permits);
+        self.overdraft = None;
+        true
+    }
+
     /// Waits until the connection may use `bytes` in total. This is cancel safe, but a cancelled
     /// call loses its place in the queue.
     pub(crate) async fn cover(&mut self, bytes: usize) {
-        if bytes <= self.covered() || self.overdraft.is_some() {
+        if let Some(overdraft) = &mut self.overdraft {
+            overdraft.bytes_max = bytes;
+            return;
+        }
+        let class = self.class_for(bytes);
+        if bytes <= self.covered() || self.try_hold(class, bytes) {
             return;
         }
 
-        let class = self.pool.class_for(bytes);
+        let _timer = WaitTimer::start(self.pool);
         tokio::select! {
             biased;
             // If the request exceeds the size of the class, this branch never completes, and the
@@ -154,8 +266,26 @@ impl<'a> Permits<'a> {
             Ok(permits) = class.free.acquire_many(self.missing(class, bytes)) => {
                 self.add(class, permits);
             }
-            overdraft = self.pool.overdraft.lock() => self.overdraft = Some(overdraft),
+            _turn = self.pool.overdraft.lock() => {
+                self.overdraft = Some(Overdraft { _turn, bytes_max: bytes });
+            }
         }
+        self.turn_ends_at = Some(Instant::now() + TURN);
+    }
+
+    /// Releases the backlog permits that a connection with `used` bytes has no use for.
+    fn shrink_backlog(&mut self, used: usize) {
+        let surplus = self.covered_outside_classes().saturating_sub(used);
+        self.backlog = self.backlog.take().and_then(|mut permits| {
+            drop(permits.split(surplus)?);
+            Some(permits).filter(|rest| rest.num_permits() > 0)
+        });
+    }
+
+    /// The class for a usage of `bytes`, of which the backlog permits cover a part.
+    fn class_for(&self, bytes: usize) -> &'a Class {
+        let backlog = self.covered_outside_classes() - ALLOWANCE_BYTES;
+        self.pool.class_for(bytes.saturating_sub(backlog))
     }
 
     /// Tries to cover `bytes` with permits of this class.
@@ -171,7 +301,7 @@ impl<'a> Permits<'a> {
     fn missing(&self, class: &Class, bytes: usize) -> u32 {
         let covered = match &self.held {
             Some((own, _)) if ptr::eq(*own, class) => self.covered(),
-            _ => ALLOWANCE_BYTES,
+            _ => self.covered_outside_classes(),
         };
         u32::try_from(bytes.saturating_sub(covered)).unwrap_or(u32::MAX)
     }
@@ -191,7 +321,13 @@ impl<'a> Permits<'a> {
             .held
             .as_ref()
             .map_or(0, |(_, permits)| permits.num_permits());
-        ALLOWANCE_BYTES + held
+        self.covered_outside_classes() + held
+    }
+
+    /// The allowance plus the backlog permits.
+    fn covered_outside_classes(&self) -> usize {
+        let backlog = self.backlog.as_ref();
+        ALLOWANCE_BYTES + backlog.map_or(0, SemaphorePermit::num_permits)
     }
 }
 
@@ -229,7 +365,7 @@ mod tests {
 
     #[test]
     fn allowance_needs_no_permits() {
-        let pool = Pool::new();
+        let pool = Pool::new(POOL_CLASSES);
         let _all = [MIB / 8, MIB, 8 * MIB].map(|each| exhaust(&pool, each));
         assert_eq!(available(&pool), 0);
 
@@ -241,7 +377,7 @@ mod tests {
 
     #[test]
     fn unused_room_returns_to_the_pool() {
-        let pool = Pool::new();
+        let pool = Pool::new(POOL_CLASSES);
         let mut permits = pool.permits();
         assert_eq!(permits.reserve_room(0), WINDOW_BYTES);
         assert!(permits.settle(ALLOWANCE_BYTES + 5));
@@ -251,8 +387,40 @@ mod tests {
     }
 
     #[test]
+    fn backlog_permits_repay_the_overdraft_and_shrink_with_the_backlog() {
+        let pool = Pool::new(POOL_CLASSES);
+        let _all = exhaust(&pool, 8 * MIB);
+        let [mut first, mut second] = [pool.permits(), pool.permits()];
+        first.cover(40 * MIB).now_or_never().unwrap();
+        assert!(first.try_defer(40 * MIB));
+
+        second.cover(40 * MIB).now_or_never().unwrap();
+        assert!(!second.try_defer(40 * MIB), "too few are left");
+        assert!(first.settle(MIB) && first.is_backlog_needed());
+        assert!(second.try_defer(40 * MIB) && !second.is_overdrawn());
+
+        assert!(first.settle(0) && second.settle(0));
+        assert!(!first.holds_any());
+        assert_eq!(pool.backlog.available_permits(), BACKLOG_BYTES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_wait_earns_a_turn() {
+        let pool = Pool::new(POOL_CLASSES);
+        let mut permits = pool.permits();
+        permits.cover(MIB).await;
+        assert!(!permits.is_in_turn());
+
+        let _all = exhaust(&pool, 8 * MIB);
+        permits.cover(8 * MIB).await;
+        assert!(permits.is_in_turn() && permits.allows(8 * MIB) && !permits.allows(9 * MIB));
+        tokio::time::sleep(TURN).await;
+        assert!(!permits.is_in_turn());
+    }
+
+    #[test]
     fn overdraft_passes_on_only_when_it_is_repaid() {
-        let pool = Pool::new();
+        let pool = Pool::new(POOL_CLASSES);
         let _all = exhaust(&pool, 8 * MIB);
         let mut first = pool.permits();
         first.cover(8 * MIB).now_or_never().unwrap();
@@ -270,7 +438,7 @@ mod tests {
     /// A connection that grows gradually must release its permits in the smaller classes.
     #[test]
     fn growing_connections_do_not_delay_smaller_ones() {
-        let pool = Pool::new();
+        let pool = Pool::new(POOL_CLASSES);
         let grow = |_| {
             let mut permits = pool.permits();
             let mut used = 0;
@@ -291,7 +459,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn half_read_requests_do_not_deadlock_and_stay_within_the_bound() {
         const REQUEST: usize = 16 * MIB;
-        let pool = Pool::new();
+        let pool = Pool::new(POOL_CLASSES);
         let total = Cell::new(0);
 
         let connections = (0..100).map(async |_| {

@@ -303,11 +303,11 @@ mod tests {
     #[test]
     fn replies_of_one_command_are_merged() {
         let keys = || Reply::Array(vec![Reply::text("k")]);
-        let error = || Reply::error("TRYAGAIN");
+        let error = || Reply::error("UNAVAILABLE");
         for (initial, replies, expected) in [
             (Reply::Integer(0), [1, 1].map(Reply::Integer), ":2"),
             (Reply::OK, [Reply::OK, Reply::OK], "+OK"),
-            (Reply::OK, [error(), Reply::OK], "-TRYAGAIN"),
+            (Reply::OK, [error(), Reply::OK], "-UNAVAILABLE"),
             (
                 Reply::Array(Vec::new()),
                 [Reply::text("v"), Reply::Null],
@@ -318,7 +318,11 @@ mod tests {
                 [keys(), keys()],
                 "*2 $1 7 *2 $1 k $1 k",
             ),
-            (Reply::Page(7, Vec::new()), [keys(), error()], "-TRYAGAIN"),
+            (
+                Reply::Page(7, Vec::new()),
+                [keys(), error()],
+                "-UNAVAILABLE",
+            ),
         ] {
             let mut queue = queue_of([Entry::BeginMerge(initial)]);
             for reply in replies {
@@ -353,7 +357,7 @@ mod tests {
     fn writes_of_a_failed_command_still_run() {
         let queue = queue_of([
             Entry::BeginMerge(Reply::OK),
-            Entry::Ready(Reply::error("TRYAGAIN")),
+            Entry::Ready(Reply::error("UNAVAILABLE")),
             waiting(Command::Del, 1),
         ]);
         assert!(queue.has_waiting(1));

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::Config;
+use crate::listen::ConnectionLimits;
 use crate::migration::{Migrator, ReachabilityError, check_reachability};
 use crate::node::Node;
 use crate::origin::OriginUrlError;
@@ -117,12 +118,28 @@ pub async fn run(
         let ring = follow_ring(&config).await?;
         let node = Arc::new(Node::new(config, ring, address)?);
         let shared = node.clone();
-        let serve = move |stream| connection::serve(shared.clone(), stream);
-        tasks.spawn(listen::serve(listener, node.stopping.clone(), serve));
+        let serve = move |stream, admission| connection::serve(shared.clone(), stream, admission);
+        let limits = ConnectionLimits::of_process();
+        tasks.spawn(listen::serve(
+            listener,
+            limits,
+            node.stopping.clone(),
+            serve,
+        ));
         if let Some((listener, _)) = metrics {
             let shared = node.clone();
-            let serve = move |stream| metrics::serve(shared.clone(), stream);
-            tasks.spawn(listen::serve(listener, node.stopping.clone(), serve));
+            let serve = move |stream, admission| metrics::serve(shared.clone(), stream, admission);
+            // All connections are provisional, so that a health check always gets through.
+            let limits = ConnectionLimits {
+                clients: 0,
+                ..limits
+            };
+            tasks.spawn(listen::serve(
+                listener,
+                limits,
+                node.stopping.clone(),
+                serve,
+            ));
         }
         let shared = node.clone();
         tasks.spawn(async move { shared.sweep().await });
@@ -211,7 +228,7 @@ async fn follow_ring(config: &Config) -> Result<RingView, ServeError> {
 }
 
 /// Joins the ring, and announces this node's address to the other members.
-async fn join(node: &Arc<Node>) -> Result<Membership, ServeError> {
+pub(crate) async fn join(node: &Arc<Node>) -> Result<Membership, ServeError> {
     let config = &node.config;
     node.ring
         .member(config.member.as_str())

@@ -66,12 +66,9 @@ impl Session {
         let name = request.get(0).to_ascii_lowercase();
         let args: Vec<&[u8]> = request.from(1).iter().collect();
         Ok(match (&*name, &*args) {
-            (b"lockring.peer", [version, nonce]) if *version == VERSION.as_bytes() => {
-                Action::Peer(Bytes::copy_from_slice(nonce))
-            }
-            (b"lockring.peer", _) => {
-                return Err("ERR incompatible version of the cache peer protocol".into());
-            }
+            (b"lockring.peer", _) => Action::Peer(
+                peer_nonce(request).ok_or("ERR incompatible version of the cache peer protocol")?,
+            ),
             // Prevent cross-protocol scripting: a web page can make a browser send an HTTP request
             // to the cache, and the lines of the request body would otherwise run as commands.
             (b"post" | b"host:", _) => Action::Close(None),
@@ -111,7 +108,9 @@ impl Session {
             (b"ping" | b"echo", [text]) => Reply::Bulk(Bytes::copy_from_slice(text)),
             (b"select", [database]) => match integer(database).ok_or(NOT_AN_INTEGER)? {
                 0 => Reply::OK,
-                _ => return Err("ERR DB index is out of range".into()),
+                // Not `ERR`, as in `unknown_command`: after an error that phpredis hides, the
+                // application would use and flush database 0 instead.
+                _ => return Err("UNSUPPORTED DB index is out of range: use database 0".into()),
             },
             (b"client", [subcommand, rest @ ..]) => {
                 self.client(&subcommand.to_ascii_lowercase(), rest)?
@@ -214,6 +213,14 @@ impl Session {
     }
 }
 
+/// Returns the nonce if `request` starts the handshake of another cache node of this version.
+pub(crate) fn peer_nonce(request: Args<'_>) -> Option<Bytes> {
+    let is_handshake = request.len() == 3
+        && request.get(0).eq_ignore_ascii_case(b"lockring.peer")
+        && request.get(1) == VERSION.as_bytes();
+    is_handshake.then(|| Bytes::copy_from_slice(request.get(2)))
+}
+
 fn is_correct_password(node: &Node, given: &[u8]) -> bool {
     node.config
         .password
@@ -287,8 +294,7 @@ fn info(node: &Node, store: &Store) -> String {
     let bytes = store.bytes();
     let stats = store.stats;
     let counters = &node.counters;
-    let clients = counters.connections.load(Ordering::Relaxed)
-        - counters.disconnections.load(Ordering::Relaxed);
+    let clients = node.clients.len();
     let keyspace = match store.len() {
         0 => String::new(),
         keys => format!("db0:keys={keys},expires=0,avg_ttl=0\r\n"),

@@ -15,6 +15,9 @@ const TICK: Duration = Duration::from_millis(250);
 pub(crate) struct BufferPressure {
     /// Whether other connections are waiting for the permits that this connection holds.
     pub(crate) is_contended: bool,
+    /// Whether the connection holds backlog permits while the pool is exhausted. Nobody waits for
+    /// them directly, so only an idle client has to give them up.
+    pub(crate) is_backlog_needed: bool,
     /// Whether the connection's input buffer is full.
     pub(crate) is_input_full: bool,
 }
@@ -30,8 +33,8 @@ pub(crate) struct StallTimer {
     ticks: Interval,
     /// The time since the client last read or sent anything.
     idle: Duration,
-    /// How long other connections have waited for this connection's permits. Reset whenever this
-    /// connection holds no permits.
+    /// How long other connections have been waiting for this connection's permits, without
+    /// interruption.
     contended: Duration,
 }
 
@@ -51,7 +54,7 @@ impl StallTimer {
         self.idle = Duration::ZERO;
     }
 
-    /// Records that the connection holds no permits.
+    /// Records that the connection holds no permits, or has let the other connections go first.
     pub(crate) const fn reset(&mut self) {
         self.idle = Duration::ZERO;
         self.contended = Duration::ZERO;
@@ -65,6 +68,8 @@ impl StallTimer {
             self.idle += TICK;
             if pressure.is_contended {
                 self.contended += TICK;
+            } else {
+                self.contended = Duration::ZERO;
             }
 
             let is_idle = self.idle > CLIENT_IDLE_MAX;
@@ -72,7 +77,7 @@ impl StallTimer {
                 return "the client's pipeline exceeds 64 MiB, and the client is not reading its \
                     replies";
             }
-            if is_idle && pressure.is_contended {
+            if is_idle && (pressure.is_contended || pressure.is_backlog_needed) {
                 return "the client is idle while holding buffer memory that other clients are \
                     waiting for";
             }
@@ -110,6 +115,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3_600);
     const UNCONTENDED: BufferPressure = BufferPressure {
         is_contended: false,
+        is_backlog_needed: false,
         is_input_full: false,
     };
     const CONTENDED: BufferPressure = BufferPressure {
@@ -157,6 +163,21 @@ mod tests {
 
         stalls.notify_waiters();
         assert!(timeout(TICK, presumed).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_keeps_its_backlog_for_as_long_as_it_makes_progress() {
+        let pressure = || BufferPressure {
+            is_backlog_needed: true,
+            ..UNCONTENDED
+        };
+        let mut timer = StallTimer::new();
+        for _ in 0..100 {
+            let expired = timeout(Duration::from_secs(1), timer.expired(pressure));
+            assert!(expired.await.is_err());
+            timer.record_progress();
+        }
+        assert!(timeout(HOUR, timer.expired(pressure)).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

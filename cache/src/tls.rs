@@ -5,6 +5,7 @@
 //! the password.
 
 use std::error::Error;
+use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-use tokio_util::either::Either;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// How long a client may take for the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +29,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection with or without TLS. Writes must be followed by a flush, because TLS buffers them.
-pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(crate) type Stream = Box<dyn Socket>;
+
+/// A TCP socket with or without TLS. Tests use in-memory sockets instead.
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Debug + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Debug + Send + Unpin> Socket for S {}
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -238,7 +244,7 @@ fn server_name(address: &str) -> Result<ServerName<'static>, TlsConfigError> {
 /// Performs the server side of the TLS handshake, if TLS is enabled.
 pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<Stream> {
     let Some(tls) = tls else {
-        return Ok(Either::Left(stream));
+        return Ok(Box::new(stream));
     };
 
     // After the node has stalled, the listen backlog can contain thousands of connections whose
@@ -251,7 +257,7 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<S
 
     let handshake = TlsAcceptor::from(tls.configs.lock().server.clone()).accept(stream);
     let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
-    Ok(Either::Right(Box::new(stream.into())))
+    Ok(Box::new(stream))
 }
 
 /// Whether the client has closed the connection, even if its data is still unread.
@@ -266,16 +272,21 @@ fn has_hung_up(stream: &TcpStream) -> bool {
 
 /// Connects to another cache node, with TLS if it is enabled.
 pub(crate) async fn connect(tls: Option<&Tls>, address: &str) -> io::Result<Stream> {
+    #[cfg(test)]
+    if let Some(stream) = crate::tests::cluster::connect_in_memory(address) {
+        return Ok(stream);
+    }
+
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let Some(tls) = tls else {
-        return Ok(Either::Left(stream));
+        return Ok(Box::new(stream));
     };
 
     let connector = TlsConnector::from(tls.configs.lock().client.clone());
     let name = server_name(address).map_err(io::Error::other)?;
     let stream = connector.connect(name, stream).await?;
-    Ok(Either::Right(Box::new(stream.into())))
+    Ok(Box::new(stream))
 }
 
 #[cfg(test)]

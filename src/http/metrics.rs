@@ -139,30 +139,8 @@ impl Metrics {
     }
 
     /// All metrics in the Prometheus text format.
-    ///
-    /// The encoder supports only OpenMetrics, whose `HELP` and `TYPE` lines omit the `_total`
-    /// suffix from a counter's name. A parser for the Prometheus format would treat the counter's
-    /// samples as a separate, untyped metric. This method therefore adds the suffix to those lines.
     pub(super) fn prometheus_text(&self) -> String {
-        let open_metrics = self.open_metrics_text();
-        let counters: Vec<_> = open_metrics
-            .lines()
-            .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
-            .collect();
-
-        let mut text = String::with_capacity(open_metrics.len());
-        for line in open_metrics.lines().filter(|line| *line != "# EOF") {
-            // In `# HELP name …` and `# TYPE name …`, the second word is the name of the metric.
-            let described = line
-                .strip_prefix("# ")
-                .and_then(|comment| comment.split(' ').nth(1));
-            match described.filter(|name| counters.contains(name)) {
-                Some(name) => text += &line.replacen(name, &format!("{name}_total"), 1),
-                None => text += line,
-            }
-            text.push('\n');
-        }
-        text
+        lockring_cache::prometheus_text(&self.registry.lock())
     }
 }
 

@@ -1,3 +1,5 @@
-//! Tests that need no cluster. `tests/level1/cache` runs whole nodes.
+//! Tests that need no lockring cluster. `tests/level1/cache` runs whole nodes.
 
+pub(crate) mod cluster;
+mod fairness;
 mod peer;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
-use tokio_util::either::Either;
 
 use crate::peer::{Peer, Peers, Request, Timeouts};
+use crate::tls::Stream;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -32,7 +32,8 @@ async fn node(delay: Duration) -> Peer {
     let me = peer.clone();
     let peers = peers("r", "secret");
     tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
+        while let Ok((stream, _)) = listener.accept().await {
+            let mut stream: Stream = Box::new(stream);
             let mut line = String::new();
             BufReader::new(&mut stream)
                 .read_line(&mut line)
@@ -41,7 +42,7 @@ async fn node(delay: Duration) -> Peer {
             let nonce = line.trim().rsplit(' ').next().unwrap().as_bytes();
             sleep(delay).await;
             // The caller may have timed out.
-            let _ = peers.accept(&mut Either::Left(stream), &me, nonce, 7).await;
+            let _ = peers.accept(&mut stream, &me, nonce, 7).await;
         }
     });
     peer

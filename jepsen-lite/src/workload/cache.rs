@@ -60,7 +60,7 @@ async fn run_writer(client: &mut Client) {
         match request(client, &mut event, &set).await {
             Ok(Reply::Text(_)) => client.complete(Kind::Ok, event),
             // No node could serve the slot, so the write had no effect.
-            Ok(Reply::Error(error)) if error.starts_with("TRYAGAIN ") => {
+            Ok(Reply::Error(error)) if error.starts_with("UNAVAILABLE ") => {
                 let error = Some(error);
                 client.complete(Kind::Fail, Event { error, ..event });
             }

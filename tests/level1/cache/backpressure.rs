@@ -4,13 +4,14 @@
 use std::io;
 
 use futures_util::future::join_all;
-use jepsen_lite::wait_for;
+use jepsen_lite::{isolated_command, wait_for};
 use redis::AsyncCommands;
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::support::cache::{CacheNode, Setup, TIMEOUT, connect};
+use crate::support::cache::{CacheNode, Setup, TIMEOUT, command, connect, settled};
 
 const MIB: usize = 1 << 20;
 
@@ -55,7 +56,7 @@ async fn stalled_clients_are_disconnected_and_no_other_command_fails() {
     let unread = packed("MGET", &["large"; 3]);
     let open = [&b"MULTI\r\n"[..], &packed("SET", ("other", &large))].concat();
     let mut stalled = Vec::new();
-    for request in [&open, &open, &unread, &unread, &unread] {
+    for request in [[&open; 5], [&unread; 5]].concat() {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(request).await.unwrap();
         stream.read_u8().await.unwrap();
@@ -192,6 +193,42 @@ async fn idle_connections_release_their_buffers() {
     }
     let growth = memory(&nodes[0], "VmRSS:").saturating_sub(before);
     assert!(growth < 25, "{growth} MiB");
+}
+
+/// Regression test: a drain lost values, because the other nodes could not connect to the full one.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_the_maximum_number_of_clients_accepts_other_nodes() {
+    let setup = Setup::new().await;
+    let usual = command(&setup.cluster, "full");
+    let mut few_files = isolated_command("tests/level1/processes/few-files");
+    few_files
+        .env("LOCKRING_PLANT", "none")
+        .env("LOCKRING", usual.get_program())
+        .env("LOCKRING_ENDPOINTS", setup.cluster.endpoints().join(","))
+        .args(usual.get_args())
+        .args(["--ttl", "1h", "--weight", "8"]);
+    let full = CacheNode::spawn("full", &mut few_files);
+    let mut client = connect(&full.address).await.unwrap();
+    let pairs: Vec<_> = (0..500).map(|key| (key, "value")).collect();
+    settled(&setup.cluster.api(1), &["full"]).await;
+    let () = client.mset(&pairs).await.unwrap();
+
+    // More idle connections than the node has file descriptors.
+    lockring::server::raise_open_file_limit();
+    let mut idle = Vec::new();
+    for _ in 0..320 {
+        idle.push(TcpStream::connect(&full.address).await.unwrap());
+    }
+    let refusal = send_then_read(&full.address, b"PING\r\n", 1).await.unwrap();
+    assert_eq!(refusal, b"-ERR max number of clients reached\r\n");
+
+    let mut other = setup.start_one("other", &[]);
+    settled(&setup.cluster.api(1), &["full", "other"]).await;
+    other.signal(Signal::TERM);
+    other.drained(&setup.cluster).await;
+    settled(&setup.cluster.api(1), &["full"]).await;
+    let keys = redis::cmd("DBSIZE").query_async::<usize>(&mut client).await;
+    assert_eq!(keys, Ok(pairs.len()));
 }
 
 /// The client disconnects while most of the command's keys have not been forwarded yet.

@@ -76,6 +76,8 @@ async fn unknown_command_has_an_error_code_of_its_own() {
         assert_eq!(error.code(), Some("UNSUPPORTED"), "{error}");
         assert!(error.to_string().contains("unknown command"), "{error}");
     }
+    let select = redis::cmd("SELECT").arg(1).exec_async(&mut client).await;
+    assert_eq!(select.unwrap_err().code(), Some("UNSUPPORTED"));
 }
 
 /// Regression test: the node received the request, but did not reply until another request arrived.

@@ -60,12 +60,12 @@ impl CacheNode {
         if !more.contains(&"--ttl") {
             command.args(["--ttl", "1h"]);
         }
-        let mut process = command
-            .args(more)
-            .stdout(Stdio::piped())
-            .stderr(log.unwrap())
-            .spawn()
-            .unwrap();
+        Self::spawn(member, command.args(more).stderr(log.unwrap()))
+    }
+
+    /// Runs a [`command`], and waits for its ready line.
+    pub(crate) fn spawn(member: &str, command: &mut Command) -> Self {
+        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         let stdout = process.stdout.take().unwrap();
         BufReader::new(stdout).read_line(&mut line).unwrap();

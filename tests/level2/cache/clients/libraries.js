@@ -7,7 +7,8 @@ const path = require("path");
 const load = createRequire(path.resolve("target/tools/node_modules/"));
 const { Redis } = load("ioredis");
 const { createClient } = load("redis");
-const { createKeyv } = load("@keyv/redis");
+const { Keyv, createKeyv } = load("@keyv/redis");
+const { default: KeyvValkey } = load("@keyv/valkey");
 
 const nodes = process.argv[2].split(",").map((address) => `redis://${address}`);
 const numbers = Array.from({ length: 100 }, (_, n) => String(n));
@@ -45,9 +46,9 @@ async function nodeRedis() {
   }
 }
 
-async function keyv() {
-  const [one, other] = nodes.map((node) => createKeyv(node, { namespace: "users" }));
-  const [posts] = nodes.map((node) => createKeyv(node, { namespace: "posts" }));
+async function keyv(connect) {
+  const [one, other] = nodes.map((node) => connect(node, { namespace: "users" }));
+  const [posts] = nodes.map((node) => connect(node, { namespace: "posts" }));
   await one.set("ada", { name: "Ada" }, 60_000);
   await posts.set("first", "hello");
   assert.deepEqual(await other.get(["ada", "missing"]), [{ name: "Ada" }, undefined]);
@@ -59,7 +60,8 @@ async function keyv() {
 async function main() {
   await ioredis();
   await nodeRedis();
-  await keyv();
+  await keyv(createKeyv);
+  await keyv((node, options) => new Keyv(new KeyvValkey(node, { useRedisSets: false }), options));
   console.log("ok");
 }
 
