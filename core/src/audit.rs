@@ -50,8 +50,8 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
     check(same, "I4: an index of the locks is wrong")?;
     for (_, lock) in locks.rows.iter() {
         if let Lock::Full(full) = lock {
-            let same = full.indexes == full.leases.iter().filter_map(Lease::index).collect();
-            check(same, "the list of a lock's permit indexes is wrong")?;
+            let same = full.tally == lock::tally_of(&full.leases);
+            check(same, "the tally of a lock's permits is wrong")?;
         }
     }
 
@@ -177,7 +177,7 @@ fn audit_lock(machine: &Machine, name: &LockName, lock: &Lock) -> Result<(), Str
     // A waiter also remains queued if the safety check rejected its grant. A snapshot of that state
     // must still be loadable.
     let grantable = next.is_some_and(|waiter| {
-        let violation = machine.violation_of_grant(name, waiter.spec.mode, lock.leases());
+        let violation = machine.violation_of_grant(name, waiter.spec.mode);
         lock.admits(waiter, machine.bounds.holders_per_lock) && violation.is_none()
     });
     check(!grantable, "I13: it could be granted to its next waiter")

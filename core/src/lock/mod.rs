@@ -8,7 +8,7 @@
 
 mod lease_index;
 mod lease;
-mod permit_indexes;
+mod permit_tally;
 mod queue;
 mod row;
 
@@ -21,9 +21,9 @@ use crate::paged::PagedMap;
 use crate::time::Deadline;
 pub(crate) use lease::{Extras, Lease};
 use lease_index::LeaseIndex;
-pub(crate) use permit_indexes::{PermitIndex, PermitIndexes};
+pub(crate) use permit_tally::{PermitIndex, PermitTally};
 pub(crate) use queue::{LeaseSpec, Queue, Waiter, as_count};
-pub(crate) use row::{Delay, FullLock, Lock};
+pub(crate) use row::{Delay, FullLock, Lock, tally_of};
 
 /// The maximum number of rows in one page of the lock table.
 const PAGE_ROWS: usize = 128;

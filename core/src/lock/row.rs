@@ -10,7 +10,7 @@ use core::slice;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Lease, PermitIndex, PermitIndexes, Queue, Waiter};
+use super::{Lease, PermitIndex, PermitTally, Queue, Waiter};
 use crate::DelayCause;
 use crate::fence::Fence;
 use crate::mode::Mode;
@@ -37,9 +37,9 @@ pub(crate) struct FullLock {
     /// The waiters, in the order of arrival.
     pub(crate) queue: Queue,
     pub(crate) delay: Option<Delay>,
-    /// The permit indexes in use. Derived from `leases`, and not stored in snapshots.
+    /// Derived from `leases`, and not stored in snapshots.
     #[serde(skip)]
-    pub(crate) indexes: PermitIndexes,
+    pub(crate) tally: PermitTally,
 }
 
 /// The representation of a [`FullLock`] in a snapshot.
@@ -53,12 +53,21 @@ struct StoredLock {
 impl From<StoredLock> for FullLock {
     fn from(stored: StoredLock) -> Self {
         Self {
-            indexes: stored.leases.iter().filter_map(Lease::index).collect(),
+            tally: tally_of(&stored.leases),
             leases: stored.leases,
             queue: stored.queue,
             delay: stored.delay,
         }
     }
+}
+
+/// Builds the tally of `leases` from scratch.
+pub(crate) fn tally_of(leases: &[Lease]) -> PermitTally {
+    let mut tally = PermitTally::default();
+    for lease in leases {
+        tally.add(lease.mode(), lease.index());
+    }
+    tally
 }
 
 /// A period during which a lock is not granted, for example after an abnormal loss or until the
@@ -134,16 +143,16 @@ impl Lock {
 
     /// Returns the permit usage, or `None` unless the lock is held as a semaphore.
     pub(crate) fn permits(&self) -> Option<Permits> {
-        let mut used = 0;
-        let mut total = u32::MAX;
-        for lease in self.leases() {
-            let Mode::Permits { permits, of } = lease.mode() else {
-                return None;
-            };
-            used = permits.saturating_add(used);
-            total = total.min(of);
+        match self {
+            Self::OneLease(lease) => match lease.mode() {
+                Mode::Permits { permits, of } => Some(Permits {
+                    used: permits,
+                    total: of,
+                }),
+                Mode::Exclusive | Mode::Shared => None,
+            },
+            Self::Full(full) => full.tally.permits(),
         }
-        (used > 0).then_some(Permits { used, total })
     }
 
     /// Returns the lowest permit index that no lease is using.
@@ -154,7 +163,7 @@ impl Lock {
         match self {
             Self::OneLease(lease) if lease.index() == Some(0) => 1,
             Self::OneLease(_) => 0,
-            Self::Full(full) => full.indexes.lowest_free(),
+            Self::Full(full) => full.tally.lowest_free_index(),
         }
     }
 
@@ -204,9 +213,7 @@ impl Lock {
 impl FullLock {
     /// Appends a lease, which must have a higher fencing token than all existing leases.
     pub(crate) fn push_lease(&mut self, lease: Lease) {
-        if let Some(index) = lease.index() {
-            self.indexes.insert(index);
-        }
+        self.tally.add(lease.mode(), lease.index());
         self.leases.push(lease);
     }
 
@@ -217,9 +224,7 @@ impl FullLock {
             .binary_search_by_key(&fence, |lease| lease.fence)
             .expect("the lease is there");
         let lease = self.leases.remove(at);
-        if let Some(index) = lease.index() {
-            self.indexes.remove(index);
-        }
+        self.tally.remove(lease.mode(), lease.index());
         lease
     }
 

@@ -13,18 +13,22 @@
 
 use super::Machine;
 use crate::fence::Fence;
-use crate::lock::{Lease, Lock, PermitIndex};
+use crate::lock::{FullLock, Lease, Lock, PermitIndex};
 use crate::mode::Mode;
 use crate::name::LockName;
 use crate::outcome::Refusal;
 use crate::planted::{self, Plant};
 use crate::violation::Violation;
 
+/// The number of holders up to which the check examines each lease of a semaphore. Beyond that, it
+/// relies on the lock's tally, because thousands of grants in one entry would otherwise take
+/// quadratic time.
+const SCANNED_HOLDERS_MAX: usize = 256;
+
 impl Machine {
     /// Checks that an additional lease of `lock` is safe, and reports a violation if it is not.
     pub(crate) fn check_grant(&mut self, lock: &LockName, mode: Mode) -> Result<(), Refusal> {
-        let holders = self.locks.get(lock).map_or(&[][..], Lock::leases);
-        let violation = self.violation_of_grant(lock, mode, holders);
+        let violation = self.violation_of_grant(lock, mode);
         self.refuse_if_violated(lock, violation)
     }
 
@@ -32,24 +36,35 @@ impl Machine {
     pub(crate) fn check_replacement(&mut self, lock: &LockName) -> Result<(), Refusal> {
         let holders = self.locks.get(lock).map_or(&[][..], Lock::leases);
         let violation = holders.split_last().and_then(|(replaced, others)| {
-            self.violation_of_grant(lock, replaced.mode(), others)
-                .or_else(|| self.fence_regression(lock, Some(replaced)))
+            let mode = replaced.mode();
+            if !is_compatible(mode, replaced.index(), others) {
+                let lock = lock.clone();
+                return Some(Violation::IncompatibleGrant { lock, mode });
+            }
+            self.fence_regression(lock, Some(replaced))
         });
         self.refuse_if_violated(lock, violation)
     }
 
-    /// Returns the invariant violation, if any, that adding a lease to `holders` would cause.
-    pub(crate) fn violation_of_grant(
-        &self,
-        lock: &LockName,
-        mode: Mode,
-        holders: &[Lease],
-    ) -> Option<Violation> {
+    /// Returns the invariant violation, if any, that an additional lease of `lock` would cause.
+    pub(crate) fn violation_of_grant(&self, lock: &LockName, mode: Mode) -> Option<Violation> {
+        let row = self.locks.get(lock);
+        let holders = row.map_or(&[][..], Lock::leases);
+        let index = self.next_index(lock, mode);
+        let fits = match (row, mode) {
+            (Some(Lock::Full(full)), Mode::Permits { permits, of })
+                if holders.len() > SCANNED_HOLDERS_MAX =>
+            {
+                fits_large_semaphore(permits, of, index, full)
+            }
+            _ => is_compatible(mode, index, holders),
+        };
+
         // The check must not catch these injected bugs. They have to be visible to clients, to
         // verify that the external checkers detect them.
         let is_disabled =
             planted::is(Plant::HoldersTotalsIgnored) || planted::is(Plant::IndexFromHolderCount);
-        if !is_compatible(mode, self.next_index(lock, mode), holders) && !is_disabled {
+        if !fits && !is_disabled {
             let lock = lock.clone();
             return Some(Violation::IncompatibleGrant { lock, mode });
         }
@@ -84,6 +99,22 @@ impl Machine {
         self.effects.violations.push(violation);
         Err(Refusal::InvariantViolated { lock: lock.clone() })
     }
+}
+
+/// Like [`is_compatible`], but without a scan of the holders.
+fn fits_large_semaphore(
+    permits: u32,
+    of: u32,
+    index: Option<PermitIndex>,
+    lock: &FullLock,
+) -> bool {
+    let Some(held) = lock.tally.permits() else {
+        return false;
+    };
+    // Each holder has at least one permit, whatever the tally says.
+    let used = u64::from(held.used).max(lock.leases.len() as u64);
+    let is_index_free = index.is_none_or(|index| !lock.tally.has_index(index));
+    is_index_free && used + u64::from(permits) <= u64::from(of.min(held.total))
 }
 
 /// Whether a lease in this mode and with this index may coexist with `holders`.

@@ -256,8 +256,8 @@ fn audit_finds_wrong_permit_indexes() {
         ("one permit has no index", permits(1), [Some(0), None]),
         ("this mode has an index", permits(2), [None, Some(0)]),
         ("this mode has an index", Mode::Shared, [None, Some(0)]),
-        // The leases are valid, but were changed without updating the list.
-        ("permit indexes is wrong", permits(1), [Some(0), Some(1)]),
+        // The leases are valid, but were changed without updating the tally.
+        ("permits is wrong", permits(1), [Some(0), Some(1)]),
     ] {
         in_rich(expected, |m| {
             m.locks.change(&lock("doc"), |row| {

@@ -8,6 +8,7 @@ use std::vec;
 
 use super::*;
 use crate::fence::FenceCounter;
+use crate::lock::FullLock;
 use crate::planted::{ON_THREAD, Plant};
 
 const fn permits(permits: u32, of: u32) -> Mode {
@@ -120,12 +121,33 @@ fn wrongly_admitted_waiter_stays_queued_until_the_lock_is_free() {
 }
 
 #[test]
+fn large_semaphore_is_not_overbooked_even_if_its_tally_is_wrong() {
+    let mode = permits(1, 300);
+    let mut machine = Machine::new();
+    let opens = (1..=301).map(|number| open(session(number), 60_000));
+    let acquires = (1..=300).map(|number| acquire_in(mode, number, 0));
+    machine.apply(1, &entry(0, opens.chain(acquires)));
+    assert_eq!(machine.counts().leases, 300);
+
+    ON_THREAD.set(Some(Plant::AdmitsEveryone));
+    let larger = permits(1, 400);
+    for mode in [mode, larger, Mode::Shared, Mode::Exclusive] {
+        assert_refused(&mut machine, acquire_in(mode, 301, 0), incompatible(mode));
+    }
+
+    ON_THREAD.set(None);
+    let forget_a_holder = |row: &mut FullLock| row.tally.remove(mode, Some(7));
+    machine.locks.change(&lock("a"), forget_a_holder);
+    assert_refused(&mut machine, acquire_in(mode, 301, 0), incompatible(mode));
+}
+
+#[test]
 fn grant_is_refused_if_its_index_is_in_use() {
     let mode = permits(1, 4);
     let mut machine = held_in(&[mode, mode]);
     machine
         .locks
-        .change(&lock("a"), |row| row.indexes.remove(1));
+        .change(&lock("a"), |row| row.tally.remove(mode, Some(1)));
     assert_refused(&mut machine, acquire_in(mode, 3, 0), incompatible(mode));
 }
 
