@@ -47,7 +47,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Backup {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        // The node first writes a snapshot, which can take as long as a membership change.
+        // The node measures its whole state before it responds.
         let client = self.endpoints.client_for_long_calls()?;
         if self.output == Path::new("-") {
             let mut backup = request_backup(&client, self.endpoints.urls.len()).await?;
@@ -148,7 +148,7 @@ async fn request_backup(
     client: &Client,
     node_count: usize,
 ) -> Result<Connection, lockring_client::Error> {
-    let _progress = print::progress("waiting for a snapshot");
+    let _progress = print::progress("requesting the backup");
     let mut opened = client.open_stream(route::CLUSTER_BACKUP).await;
     for _ in 1..node_count {
         if opened.is_ok() {

@@ -168,15 +168,16 @@ impl Cluster {
 
 /// Prints the cluster status. Fails if there is no leader.
 async fn print_status(options: &CallOptions) -> anyhow::Result<()> {
-    let cluster = status(options).await?;
+    let cluster = status(options, POLL_INTERVAL).await?;
     print_cluster(&cluster, options)?;
     Ok(require_leader(&cluster)?)
 }
 
 /// Returns the cluster status from a node that can reach the leader. If no node can, returns the
-/// status from any node.
-async fn status(options: &CallOptions) -> anyhow::Result<wire::Cluster> {
-    let cluster = any_report(options, POLL_INTERVAL).await?;
+/// status from any node, which may be outdated: a removed node, for example, still lists itself.
+/// See [`any_report`] for `timeout`.
+async fn status(options: &CallOptions, timeout: Duration) -> anyhow::Result<wire::Cluster> {
+    let cluster = any_report(options, timeout).await?;
     // A report without nodes comes from a node that is not a member, so there are no other nodes to
     // ask.
     if cluster.nodes.is_empty() || require_leader(&cluster).is_ok() {
@@ -407,8 +408,8 @@ async fn add_node(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
 
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
-        let cluster = any_report(&self.options, MEMBER_TIMEOUT).await?;
-        require_majority(&cluster)?;
+        let cluster = status(&self.options, MEMBER_TIMEOUT).await?;
+        require_leader(&cluster)?;
         if find(&cluster, self.id).is_some() {
             let message = format!(
                 "node {0} is already a member; if it lost its data directory, use \
@@ -429,8 +430,8 @@ impl Add {
 
 impl Replace {
     async fn run(self) -> anyhow::Result<()> {
-        let cluster = any_report(&self.options, MEMBER_TIMEOUT).await?;
-        require_majority(&cluster)?;
+        let cluster = status(&self.options, MEMBER_TIMEOUT).await?;
+        require_leader(&cluster)?;
         let Some(node) = find(&cluster, self.id) else {
             let message = format!(
                 "node {0} is not a member. To add it, or to finish an interrupted replacement, use \

@@ -47,7 +47,8 @@ pub(super) struct Restore {
     peer: Option<String>,
     /// Keep the sessions and their locks; they expire unless their clients renew them
     ///
-    /// The sessions of ring members end in any case, and the members rejoin their rings.
+    /// The sessions of ring members still end, unless they hold a lock. The members rejoin their
+    /// rings.
     #[arg(long)]
     keep_sessions: bool,
     /// Restore into a test cluster while the original cluster is still running
@@ -94,7 +95,11 @@ impl Restore {
             "restored revision {}; its {} sessions were {}",
             restored.revision,
             restored.sessions,
-            if self.keep_sessions { "kept" } else { "ended" }
+            if self.keep_sessions {
+                "kept, except those of ring members"
+            } else {
+                "ended"
+            }
         ))
     }
 }

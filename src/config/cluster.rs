@@ -129,13 +129,22 @@ impl FromStr for Member {
 }
 
 /// Whether `address` has the form `HOST:PORT`. An IPv6 address must be in brackets.
+///
+/// The length is limited, because addresses are stored in the membership and in every snapshot.
 pub(crate) fn is_host_and_port(address: &str) -> bool {
-    if let Ok(address) = address.parse::<SocketAddr>() {
-        return address.port() > 0;
-    }
+    /// The maximum length of a DNS name.
+    const HOST_BYTES_MAX: usize = 253;
+    const PORT_DIGITS_MAX: usize = 5;
+
     let Some((host, port)) = address.rsplit_once(':') else {
         return false;
     };
+    if host.len() > HOST_BYTES_MAX || port.len() > PORT_DIGITS_MAX {
+        return false;
+    }
+    if let Ok(address) = address.parse::<SocketAddr>() {
+        return address.port() > 0;
+    }
     let plain = |c: char| c.is_ascii_graphic() && !"/?#@:[]".contains(c);
     !host.is_empty() && host.chars().all(plain) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }

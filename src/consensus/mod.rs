@@ -49,6 +49,7 @@ pub mod fuzz;
 mod tests;
 
 pub use log::rebuild::SavedState;
+pub use maintenance::backup::Backup;
 pub use members::init::{Founder, NewCluster};
 pub use open::{OpenError, Options};
 pub use raft::Member;
@@ -58,5 +59,3 @@ pub use status::{
     AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberStatus, MembershipError, NodeReport,
     ProposeError, ReplicaMetrics, Role,
 };
-
-pub use crate::storage::disk::DiskStream;

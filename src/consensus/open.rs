@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use lockring_core::FrozenState;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::batching::batcher::{Batcher, Writer};
 use super::log::applier::{AppliedState, Applier, Raft};
@@ -77,7 +78,7 @@ impl Replica {
     pub async fn open_on_dedicated_thread(options: Options) -> Result<Self, OpenError> {
         let thread = DedicatedThread::start().map_err(OpenError::Thread)?;
         let replica = thread
-            .spawn(Self::open(options))
+            .spawn(Self::open_for(Handle::current(), options))
             .await
             .map_err(|error| OpenError::Thread(io::Error::other(error)))??;
         Ok(Self {
@@ -89,6 +90,11 @@ impl Replica {
     /// Opens a replica in the current runtime, recovers its state from disk, and starts serving
     /// other nodes.
     pub async fn open(options: Options) -> Result<Self, OpenError> {
+        Self::open_for(Handle::current(), options).await
+    }
+
+    /// Opens a replica in the current runtime, for callers that run on the runtime `callers`.
+    async fn open_for(callers: Handle, options: Options) -> Result<Self, OpenError> {
         let identity = Arc::clone(&options.identity);
         let settings = options.raft_settings;
         let (applied, states) = AppliedState::new(options.clock.clone(), &settings);
@@ -159,13 +165,16 @@ impl Replica {
             reads_waiting: Notify::new(),
             change_permit: Semaphore::new(1),
             transfer_permit: Semaphore::new(1),
+            backup_permit: Arc::new(Semaphore::new(1)),
+            proposals: TaskTracker::new(),
+            removal_announced: Notify::new(),
             checksums: Mutex::default(),
             diverged_replicas: 0.into(),
             stalled_ms: 0.into(),
             current_until: Mutex::default(),
             leadership: Arc::default(),
         });
-        let tasks = start_tasks(&inner, &options, role_sender, states).await?;
+        let tasks = start_tasks(&inner, &options, role_sender, states, callers).await?;
         Ok(Self {
             inner,
             tasks: Arc::new(Mutex::new(Some(tasks))),
@@ -211,6 +220,7 @@ async fn start_tasks(
     options: &Options,
     role: watch::Sender<Role>,
     states: mpsc::Receiver<FrozenState>,
+    callers: Handle,
 ) -> Result<Tasks, OpenError> {
     let listener = Listener::start(
         &*options.transport,
@@ -233,6 +243,7 @@ async fn start_tasks(
         queue: Arc::clone(&inner.batcher.queue),
         role: inner.role.clone(),
         settings: inner.settings,
+        callers,
         check_deadlines: true,
         raft: raft.clone(),
         applied: Arc::clone(&inner.applied),

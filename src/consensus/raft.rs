@@ -33,6 +33,8 @@
 //!   (`removed_leader_step_down`).
 //! - Before openraft installs a snapshot, it saves the vote and truncates conflicting entries.
 //!   Test: `power_failure_during_the_installation_of_a_snapshot_allows_a_restart`.
+//! - openraft ignores a newly built snapshot that covers no entries, and purges nothing. Test:
+//!   `node_without_space_for_a_snapshot_continues_and_retries`.
 //! - A write fails with `ForwardToLeader` only if its entry was never appended, because `batcher`
 //!   reports that error as "no effect". A truncated entry must fail with a different error
 //!   (`LogEntryDiscarded`), since a later leader can still commit it.

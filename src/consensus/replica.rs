@@ -14,6 +14,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, broadcast, oneshot, watch};
 use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
 
 use super::batching::batcher::Batcher;
 use super::leadership::Leadership;
@@ -72,6 +73,13 @@ pub(super) struct ReplicaInner {
     pub(super) change_permit: Semaphore,
     /// Held while a requested leadership transfer is running or waiting for `change_permit`.
     pub(super) transfer_permit: Semaphore,
+    /// Held while a backup is being sent.
+    pub(super) backup_permit: Arc<Semaphore>,
+    /// The calls of [`Replica::propose`] that are in progress. While the tracker is closed, new
+    /// calls fail.
+    pub(super) proposals: TaskTracker,
+    /// Notified when the leader is about to remove this node; see `contact.rs`.
+    pub(super) removal_announced: Notify,
     /// This replica's most recent state checksums, as pairs of revision and checksum; see
     /// `compare.rs`.
     pub(super) checksums: Mutex<VecDeque<(u64, u64)>>,

@@ -61,7 +61,7 @@ impl ReplicaInner {
                     term,
                     leader,
                     has_applied_own_term,
-                    reaches_quorum: known.reaches_quorum,
+                    ..*known
                 };
                 let differs = *known != role;
                 *known = role;

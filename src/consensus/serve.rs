@@ -157,7 +157,9 @@ impl ReplicaInner {
             }
             wire::READ_INDEX => {
                 let has_applied_own_term = self.role.borrow().has_applied_own_term;
-                let index = if has_applied_own_term {
+                // A removed node may be up to date, but must not conclude that it can serve
+                // clients: it receives no further entries.
+                let index = if has_applied_own_term && self.links.member(from.id).is_some() {
                     self.read_index().await
                 } else {
                     None
@@ -170,6 +172,13 @@ impl ReplicaInner {
             wire::CHANGE => Ok(wire::encode(
                 &self.change_as_leader(wire::decode(&body)?).await,
             )),
+            wire::LEAVE => {
+                // A deposed leader cannot remove this node.
+                if self.role.borrow().leader == Some(from.id) {
+                    self.leave().await;
+                }
+                Ok(wire::encode(&()))
+            }
             wire::INIT => {
                 let new_cluster = wire::decode(&body)?;
                 Ok(wire::encode(&self.init_for(from, &new_cluster).await))

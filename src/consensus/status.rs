@@ -24,6 +24,9 @@ pub struct Role {
     /// Whether this node's periodic read barriers succeed. If they do not, the node fails requests
     /// immediately and does not report `leader`, so that its clients fail over to another node.
     pub reaches_quorum: bool,
+    /// Whether this node is about to be removed from the cluster. It still commits commands, but
+    /// its clients should move to another node.
+    pub is_leaving: bool,
 }
 
 impl Default for Role {
@@ -35,6 +38,7 @@ impl Default for Role {
             leader: None,
             has_applied_own_term: false,
             reaches_quorum: true,
+            is_leaving: false,
         }
     }
 }

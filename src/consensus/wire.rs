@@ -46,6 +46,8 @@ pub(super) const INIT: u8 = 12;
 pub(super) const IS_NEW: u8 = 13;
 /// A request from a higher layer. Its content is opaque to this module.
 pub(super) const OTHER: u8 = 14;
+/// Asks a node to send its clients elsewhere, because the leader is about to remove it.
+pub(super) const LEAVE: u8 = 15;
 
 // Kinds of streams.
 

@@ -1,14 +1,15 @@
 //! Handlers for the cluster status and for cluster administration.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_LENGTH;
+use futures_util::{StreamExt, stream};
 use lockring_client::wire::{self, route};
 use lockring_core::NodeId;
-use tokio_util::io::ReaderStream;
 
 use super::check::within;
 use super::error::ApiError;
@@ -85,11 +86,12 @@ pub(super) async fn add_node(
         .strip_prefix("http://")
         .or_else(|| api.strip_prefix("https://"));
     if !authority.is_some_and(is_host_and_port) {
-        let bound = "http://HOST:PORT or https://HOST:PORT";
+        let bound = "http://HOST:PORT or https://HOST:PORT, with a host of at most 253 bytes";
         return Err(ApiError::invalid("api", api, bound));
     }
     if !is_host_and_port(&peer) {
-        return Err(ApiError::invalid("peer", peer, "HOST:PORT"));
+        let bound = "HOST:PORT, with a host of at most 253 bytes";
+        return Err(ApiError::invalid("peer", peer, bound));
     }
     Ok(cluster_response(service.join(id, api, peer).await?))
 }
@@ -171,6 +173,9 @@ pub(super) async fn get_digest(caller: Caller) -> Success {
 /// that was acknowledged before the request. Keep the file secret, because it contains the session
 /// IDs, which clients use as credentials.
 ///
+/// A node sends one backup at a time, and closes the connection if the download takes more than 10
+/// minutes. The backup is complete only if its size matches `Content-Length`.
+///
 /// `lockring backup` downloads and verifies a backup, and `lockring restore` creates a new cluster
 /// from a backup.
 #[utoipa::path(
@@ -182,14 +187,13 @@ pub(super) async fn get_digest(caller: Caller) -> Success {
     ),
 )]
 pub(super) async fn get_backup(State(service): State<Service>) -> Result<Success, ApiError> {
-    const BYTES_PER_READ: usize = 256 << 10;
-    let response = service.backup().await?;
-    let (length, file) = response.body;
-    let body = Body::from_stream(ReaderStream::with_capacity(file, BYTES_PER_READ));
+    let mut backup = service.backup().await?;
+    let chunks = stream::poll_fn(move |context| backup.chunks.poll_recv(context));
+    let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
     let content_type = HeaderValue::from_static("application/octet-stream");
     Ok(Success::new(content_type, body)
-        .header(CONTENT_LENGTH, length)
-        .header(REVISION, response.revision))
+        .header(CONTENT_LENGTH, backup.length)
+        .header(REVISION, backup.revision))
 }
 
 fn latency(summary: LatencySummary) -> wire::Latency {

@@ -3,11 +3,12 @@
 
 use std::fmt::Display;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockring_core::Ttl;
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -115,11 +116,10 @@ pub(super) struct Node {
     redis: Arc<RedisServer>,
     access: Access,
     tls: Option<TlsSettings>,
-    /// Background tasks that log leader changes and outages, and monitor the disk space and the
+    /// Background tasks that log leader changes and outages, and monitor the disk and the
     /// certificates.
     _tasks: [AbortOnDropHandle<()>; 4],
-    identity: IdentityFile,
-    data_dir: PathBuf,
+    identity: Arc<OpenIdentity>,
     /// The lock on the data directory. It is the last field, so that it is dropped after the
     /// components that use the directory.
     _directory: DirectoryLock,
@@ -158,8 +158,15 @@ impl Node {
             .map_err(StartError::History)?;
         let history = Arc::new(history);
 
+        let peer_identity = Arc::new(peer_identity(&cluster, &identity));
+        let incarnation = identity.incarnation;
+        let identity = Arc::new(OpenIdentity {
+            file: Mutex::new(identity),
+            data_dir: node.data_dir.clone(),
+        });
+
         let replica = open_replica(consensus::Options {
-            identity: Arc::new(peer_identity(&cluster, &identity)),
+            identity: peer_identity,
             raft_settings: raft_settings(&cluster, &node),
             wal,
             recovered,
@@ -172,7 +179,7 @@ impl Node {
         })
         .await;
         if let Err(error @ OpenError::DataRejected(_)) = &replica {
-            mark_unusable(&mut identity, &node.data_dir, &error.to_string());
+            identity.mark_unusable(&error.to_string());
         }
         let replica = replica.map_err(|error| match error {
             OpenError::MissingSnapshot => untrusted_data_error(&node, error),
@@ -183,9 +190,14 @@ impl Node {
         let service = Service::start(replica.clone(), settings);
         service.set_founders(founders(&cluster));
         let tasks = [
-            tokio::spawn(log_leaders(identity.node, replica.role())),
+            tokio::spawn(log_leaders(node.id, replica.role())),
             tokio::spawn(log_outages(replica.clone(), service.clone())),
-            tokio::spawn(watch_disk(disk, replica.clone(), was_full)),
+            tokio::spawn(watch_disk(
+                disk,
+                Arc::clone(&identity),
+                replica.clone(),
+                was_full,
+            )),
             tokio::spawn(warn_daily(tls.clone(), node.tls.clone())),
         ];
 
@@ -197,7 +209,7 @@ impl Node {
         let redis = RedisServer::new(service.clone(), access.clone(), &node);
         let served = listeners.serve(tls.clone(), api, Arc::clone(&redis), listeners_stop.clone());
 
-        log_started(&node, identity.incarnation);
+        log_started(&node, incarnation);
         Ok(Self {
             replica,
             service,
@@ -210,7 +222,6 @@ impl Node {
             tls,
             _tasks: tasks.map(AbortOnDropHandle::new),
             identity,
-            data_dir: node.data_dir,
             _directory: directory,
         })
     }
@@ -256,7 +267,7 @@ impl Node {
             error = disk => error,
             fatal = self.replica.on_fatal() => {
                 if fatal.untrusted {
-                    mark_unusable(&mut self.identity.clone(), &self.data_dir, &fatal.reason);
+                    self.identity.mark_unusable(&fatal.reason);
                 }
                 fatal.reason
             }
@@ -288,6 +299,7 @@ impl Node {
 
         stop_step("service", requests_timeout, self.service.stop()).await;
         stop_step("replica", STOP_TIMEOUT, self.replica.shutdown()).await;
+        stop_step("identity", STOP_TIMEOUT, self.identity.keep()).await;
         let history = self.history;
         stop_step("history", STOP_TIMEOUT, async {
             if let Err(error) = spawn_blocking(move || history.close()).await {
@@ -381,10 +393,32 @@ fn open_identity(
     )
 }
 
-/// Records that a data directory must not be used again, and why.
-fn mark_unusable(identity: &mut IdentityFile, data_dir: &Path, why: &str) {
-    if let Err(error) = identity.refuse(&RealDisk, data_dir, why) {
-        error!(%error, "cannot mark the data directory as unusable");
+/// The identity file of a running node.
+struct OpenIdentity {
+    file: Mutex<IdentityFile>,
+    data_dir: PathBuf,
+}
+
+impl OpenIdentity {
+    /// Records that the data directory must not be used again, and why.
+    fn mark_unusable(&self, why: &str) {
+        if let Err(error) = self.file.lock().refuse(&RealDisk, &self.data_dir, why) {
+            error!(%error, "cannot mark the data directory as unusable");
+        }
+    }
+
+    /// Recreates the file if it was deleted. It is the oldest file in the directory, so a script
+    /// that deletes old files would otherwise keep all nodes from starting again.
+    async fn keep(self: Arc<Self>) {
+        let recreate = move || {
+            self.file
+                .lock()
+                .recreate_if_deleted(&RealDisk, &self.data_dir)
+        };
+        // `watch_disk` reports a directory that is missing or unusable.
+        if let Ok(Ok(true)) = spawn_blocking(recreate).await {
+            warn!("the identity file was deleted, recreated it");
+        }
     }
 }
 
@@ -462,8 +496,8 @@ async fn open_wal(
 /// Builds the error for a data directory with missing or corrupt files, which explains how to
 /// replace the node.
 ///
-/// Unlike [`mark_unusable`], this persists nothing, because the operator may still restore the
-/// files.
+/// Unlike [`OpenIdentity::mark_unusable`], this persists nothing, because the operator may still
+/// restore the files.
 fn untrusted_data_error(node: &NodeConfig, why: impl Display) -> StartError {
     StartError::Identity(IdentityError::Untrusted {
         dir: node.data_dir.clone(),
@@ -528,13 +562,19 @@ fn service_settings(
 ///
 /// If the disk was full at startup, this first takes a Raft snapshot, so that old log segments can
 /// be deleted.
-async fn watch_disk(disk: Arc<DiskSpace>, replica: Replica, was_full: bool) {
+async fn watch_disk(
+    disk: Arc<DiskSpace>,
+    identity: Arc<OpenIdentity>,
+    replica: Replica,
+    was_full: bool,
+) {
     if was_full {
         warn!("disk was full, deleted the reserve file in order to start; free up disk space");
         replica.compact().await;
     }
     let mut warned = false;
     loop {
+        Arc::clone(&identity).keep().await;
         let space = Arc::clone(&disk);
         match spawn_blocking(move || space.check()).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => error!(

@@ -307,15 +307,15 @@ impl AcquireCall<'_> {
     /// Cancels the wait, and returns the error for the client.
     async fn cancel_wait(&mut self) -> ServiceError {
         let undone = self.undo();
-        // Wait for the rollback only if this node is shutting down. In the other cases the cluster
+        // Wait for the rollback only if this node is leaving. In the other cases the cluster
         // usually has no leader, so the rollback can take a long time, and the call responds
         // without waiting. If the client then retries in the same session, the delayed rollback
         // does not affect the retry's wait or lease.
-        if self.service.inner.stopping.is_cancelled()
+        if self.service.is_leaving()
             && let Some(undone) = undone
             && undone.await.unwrap_or(false)
         {
-            return ServiceError::unready("this node is shutting down");
+            return ServiceError::unready(super::LEAVING);
         }
         ServiceError::Indeterminate
     }

@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use lockring_core::NodeId;
 
 use super::{READ_TIMEOUT, Service, ServiceError, ServiceResponse};
-use crate::consensus::{ClusterStatus, DiskStream, Founder, MemberStatus, NewCluster, NodeReport};
+use crate::consensus::{Backup, ClusterStatus, Founder, MemberStatus, NewCluster, NodeReport};
 use crate::latency::LatencySummary;
 
 /// The cluster as this node sees it.
@@ -117,9 +117,6 @@ const SLOW_FSYNC: Duration = Duration::from_secs(2);
 /// barriers can time out with the default settings.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(500);
 
-/// The timeout for writing the snapshot for a backup.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(300);
-
 impl Service {
     /// Returns the cluster status as this node sees it, even if there is no leader.
     ///
@@ -223,22 +220,15 @@ impl Service {
         ServiceResponse::new(revision, body)
     }
 
-    /// Creates a backup that includes every write that was acknowledged before the call. Returns
-    /// the backup's length and a stream of its contents.
+    /// Starts a backup that includes every write that was acknowledged before the call.
     ///
     /// # Errors
-    /// [`ServiceError::Unready`] if there is no leader, or if the backup takes too long.
-    pub async fn backup(&self) -> Result<ServiceResponse<(u64, DiskStream)>, ServiceError> {
+    /// [`ServiceError::Unready`] if there is no leader, or if this node is sending another backup.
+    pub async fn backup(&self) -> Result<Backup, ServiceError> {
         let replica = &self.inner.replica;
         replica.read_barrier(READ_TIMEOUT).await?;
-        let backup = replica.backup(BACKUP_TIMEOUT).await?;
-        let body = backup.ok_or_else(|| {
-            let timeout_secs = BACKUP_TIMEOUT.as_secs();
-            ServiceError::unready(format!(
-                "this node did not finish a snapshot within {timeout_secs} s"
-            ))
-        })?;
-        Ok(ServiceResponse::new(self.revision(), body))
+        let backup = replica.backup().await?;
+        backup.ok_or_else(|| ServiceError::unready("this node is sending another backup"))
     }
 
     /// Sets the nodes that the `members` setting lists.

@@ -87,6 +87,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a readiness check may wait for the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The reason for an error while [`Service::is_leaving`].
+const LEAVING: &str = "this node is shutting down or being removed";
+
 /// Settings of the service.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -232,11 +235,16 @@ impl Service {
         self.inner.stopping.cancel();
     }
 
-    /// Whether clients must fail over to another node, because this node is shutting down or cannot
-    /// reach a quorum.
+    /// Whether this node is shutting down or is being removed from the cluster. It can still commit
+    /// commands for a short time.
+    fn is_leaving(&self) -> bool {
+        self.inner.stopping.is_cancelled() || self.roles().borrow().is_leaving
+    }
+
+    /// Whether clients must fail over to another node, because this node is shutting down, is being
+    /// removed, or cannot reach a quorum.
     pub fn is_unavailable(&self) -> bool {
-        let inner = &self.inner;
-        inner.stopping.is_cancelled() || !inner.replica.role().borrow().reaches_quorum
+        self.is_leaving() || !self.roles().borrow().reaches_quorum
     }
 
     /// Waits until [`Self::is_unavailable`] returns `true`.
@@ -245,7 +253,7 @@ impl Service {
         tokio::select! {
             biased;
             () = self.inner.stopping.cancelled() => {}
-            _ = role.wait_until(|role| !role.reaches_quorum) => {}
+            _ = role.wait_until(|role| role.is_leaving || !role.reaches_quorum) => {}
         }
     }
 
@@ -368,6 +376,9 @@ impl Service {
     /// # Errors
     /// Returns an error if the node is not ready. The error describes the reason.
     pub async fn ready(&self) -> Result<(), ServiceError> {
+        if self.is_leaving() {
+            return Err(ServiceError::unready(LEAVING));
+        }
         let replica = &self.inner.replica;
         let error = match replica.read_barrier(PROBE_TIMEOUT).await {
             Err(error) => error.into(),

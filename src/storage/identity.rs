@@ -12,17 +12,16 @@
 //! - `log` records that the Raft log has been created. From then on, the node never creates a new
 //!   log in this directory, and refuses to start if any file of the log is missing. The node also
 //!   refuses to start if it finds a log or a snapshot without an identity file.
-//! - `origin` is computed from the inode number and the creation time of the identity file
-//!   ([`disk::DiskFile::origin`]). For a copy of the file, the result differs from the stored
-//!   value, so the node detects that the directory was copied. The node may have acknowledged more
-//!   data since the copy was made, so it rejects a copied directory unless the operator passes
-//!   `--adopt-data`.
+//! - `file_id` and `modified_s` describe the identity file itself. A copy of the file has a
+//!   different [ID](disk::DiskFile::id), and a copy that is written over the original has a later
+//!   modification time. The node may have acknowledged more data since the copy was made, so it
+//!   rejects a copied directory unless the operator passes `--adopt-data`.
 //! - `refused` is the reason why the directory must not be used again. It is recorded when a
 //!   comparison with other nodes shows that data is missing or wrong.
 //!
 //! ```text
 //! lockring data directory, format 2
-//! {"cluster":"home","node":2,"incarnation":…,"origin":…,"log":true}
+//! {"cluster":"home","node":2,"incarnation":…,"file_id":…,"modified_s":…,"log":true}
 //! sum <CRC32C of the lines above, 8 hexadecimal digits>
 //! ```
 
@@ -37,6 +36,8 @@ use super::disk::{self, Disk};
 const NAME: &str = "identity";
 const UNFINISHED: &str = "identity.new";
 const TITLE: &str = "lockring data directory, format 2";
+/// The time that may pass between creating the file and writing it, in seconds.
+const WRITTEN_WITHIN_S: u64 = 60;
 
 /// The identity of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,9 +48,11 @@ pub struct IdentityFile {
     pub node: NodeId,
     /// A random number, generated when the directory was created.
     pub incarnation: u64,
-    /// The [`disk::DiskFile::origin`] of the identity file when it was written. Used to detect
-    /// copies.
-    origin: u64,
+    /// The [`disk::DiskFile::id`] of the identity file. Used to detect copies.
+    file_id: u64,
+    /// When the identity file was created, in seconds since the Unix epoch. Used to detect that the
+    /// file was overwritten, as by `cp -rf copy/. data`.
+    modified_s: u64,
     /// Whether the Raft log has been created. If so, a missing log means that data was lost.
     pub log: bool,
     /// If set, the reason why the directory must never be used again.
@@ -190,11 +193,11 @@ impl IdentityFile {
         if let Some(why) = stored.refused {
             return untrusted(why);
         }
-        if stored.origin != file.origin().map_err(failed)? {
+        if !stored.describes(&*file).map_err(failed)? {
             if copy_policy == CopyPolicy::Reject {
                 return untrusted(COPIED_REASON.to_owned());
             }
-            // Adopt the copy: rewriting the file records its new origin.
+            // Adopt the copy: rewriting the file records its new ID.
             stored.write(disk, dir).map_err(failed)?;
         }
 
@@ -234,7 +237,8 @@ impl IdentityFile {
             cluster: cluster.to_owned(),
             node,
             incarnation,
-            origin: 0,
+            file_id: 0,
+            modified_s: 0,
             log: false,
             refused: None,
         }
@@ -263,12 +267,32 @@ impl IdentityFile {
         self.write(disk, dir)
     }
 
+    /// Writes the file again if it was deleted while the node was running. Returns whether it did.
+    /// If the log was deleted as well, the directory is left empty, so that it can be used anew.
+    ///
+    /// # Errors
+    /// Returns an error if a disk operation fails.
+    pub fn recreate_if_deleted(&mut self, disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+        let is_deleted = !disk.list(dir)?.iter().any(|name| name == NAME);
+        if !is_deleted || !has_raft_state(disk, dir)? {
+            return Ok(false);
+        }
+        self.write(disk, dir).map(|()| true)
+    }
+
+    /// Whether `file` is the file to which this identity was written, and not a copy.
+    fn describes(&self, file: &dyn disk::DiskFile) -> io::Result<bool> {
+        let is_overwritten = file.modified_s()?.abs_diff(self.modified_s) > WRITTEN_WITHIN_S;
+        Ok(file.id()? == self.file_id && !is_overwritten)
+    }
+
     /// Atomically replaces the identity file. The new file has a different inode, so this also
-    /// updates `origin`.
+    /// updates `file_id`.
     fn write(&mut self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let unfinished = dir.join(UNFINISHED);
         let file = disk.create(&unfinished)?;
-        self.origin = file.origin()?;
+        self.file_id = file.id()?;
+        self.modified_s = file.modified_s()?;
         file.write_at(self.encode().as_bytes(), 0)?;
         file.sync_data()?;
         disk.rename(&unfinished, &dir.join(NAME))?;

@@ -234,8 +234,8 @@ async fn long_forwarded_mget_does_not_keep_the_overdraft() {
     write_during_a_long_mget(Place::Forwarded).await;
 }
 
-/// Regression test: the node took the pauses of a slow reader for a pipeline that is sent before any
-/// reply is read, and let it keep the overdraft.
+/// Regression test: the node took the pauses of a slow reader for a pipeline that is sent before
+/// any reply is read, and let it keep the overdraft.
 #[tokio::test(start_paused = true)]
 async fn slow_reader_of_a_long_pipeline_does_not_keep_the_overdraft() {
     start(CLASSES).await;

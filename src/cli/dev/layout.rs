@@ -193,7 +193,9 @@ impl Layout {
     pub(super) fn command(&self, id: u64) -> Vec<String> {
         let Some(cache) = self.cache(id) else {
             let config = self.config_path(id).display().to_string();
-            return vec!["serve".to_owned(), "--config".to_owned(), config];
+            // The data of all nodes is in one directory, so a copy of it is consistent.
+            let arguments = ["serve", "--adopt-data", "--config", &config];
+            return arguments.map(str::to_owned).to_vec();
         };
 
         let endpoints: Vec<_> = self

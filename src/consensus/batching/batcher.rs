@@ -12,6 +12,7 @@
 //! cluster time from the last entry. A leader change therefore delays a deadline by at most a few
 //! seconds, however long the cluster was idle. An idle cluster without deadlines writes nothing.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,9 +23,10 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::yield_now;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
 
 use super::queue::{CREDIT_INTERVAL, FairQueue, QueuePosition, Scheduling};
 use crate::clock::{self, now};
@@ -49,6 +51,12 @@ const EXTRA_ENTRIES_MAX: u32 = 30;
 /// The minimum interval between these additional entries, because each entry costs CPU time on
 /// every node.
 const EXTRA_ENTRY_GAP_MIN: Duration = Duration::from_millis(4);
+
+/// The queue lengths at which the writer [lingers](Writer::linger). An access token with fewer
+/// queued commands is not busy, and must not wait for the tokens that are.
+const LINGER_COMMANDS: Range<usize> = 4..256;
+/// The time after which the writer stops lingering.
+const LINGER_MAX: Duration = Duration::from_millis(5);
 
 /// How often the leader checks for due deadlines.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -218,6 +226,8 @@ pub(crate) struct Writer {
     pub(crate) applied: Arc<AppliedState>,
     pub(crate) links: Arc<Links>,
     pub(crate) settings: RaftSettings,
+    /// The runtime that serves clients.
+    pub(crate) callers: Handle,
     /// Whether to check for due deadlines before the next entry.
     ///
     /// The flag is set periodically, and after each applied entry, because more deadlines may be
@@ -263,6 +273,7 @@ impl Writer {
                 if opens_at.is_none_or(|at| now() < at) {
                     break (opens_at, false);
                 }
+                self.linger().await;
                 let Some(written) = self.write(term).await else {
                     break (None, true);
                 };
@@ -290,6 +301,30 @@ impl Writer {
                     self.check_deadlines = in_flight.is_empty();
                 }
             }
+        }
+    }
+
+    /// Delays the next entry for as long as a busy node's callers keep queueing commands.
+    ///
+    /// Under load, most requests are still unread when the window opens. An entry costs the cluster
+    /// as much CPU time as about 15 commands, so it pays to read them first. The writer waits only
+    /// for work that is ready to run, never for the network.
+    async fn linger(&self) {
+        let deadline = now() + LINGER_MAX;
+        let queued = || self.queue.commands.lock().shortest_queue();
+        let mut before = queued();
+        while LINGER_COMMANDS.contains(&before) && now() < deadline {
+            // A task that yields runs again after its runtime has polled the sockets. Wait for two
+            // such turns, because a request does not always reach the queue in one.
+            let two_turns = self.callers.spawn(async {
+                yield_now().await;
+                yield_now().await;
+            });
+            let has_finished = matches!(timeout_at(deadline, two_turns).await, Ok(Ok(())));
+            if !has_finished || queued() <= before {
+                return;
+            }
+            before = queued();
         }
     }
 
@@ -405,7 +440,7 @@ mod tests {
             term: 1,
             leader: Some(1),
             has_applied_own_term: true,
-            reaches_quorum: true,
+            ..Role::default()
         })
     }
 

@@ -117,6 +117,12 @@ impl<T> FairQueue<T> {
         self.queues.iter().all(|queue| queue.commands.is_empty())
     }
 
+    /// The lowest number of queued commands among the tokens that have any, or 0 if none has.
+    pub(crate) fn shortest_queue(&self) -> usize {
+        let lengths = self.queues.iter().map(|queue| queue.commands.len());
+        lengths.filter(|length| *length > 0).min().unwrap_or(0)
+    }
+
     pub(crate) fn push(
         &mut self,
         scheduling: Scheduling,

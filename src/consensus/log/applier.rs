@@ -31,7 +31,7 @@ use parking_lot::RwLock;
 use tokio::sync::{broadcast, mpsc, watch};
 
 use super::invariants::{Checks, Watermarks, check_successor};
-use super::snapshot::{Snapshot, SnapshotStore};
+use super::snapshot::{self, Snapshot, SnapshotStore};
 use super::store;
 use super::violations::Violations;
 use crate::clock::ClusterClock;
@@ -70,6 +70,7 @@ pub(crate) struct AppliedState {
     pub(crate) anchored_term: watch::Sender<u64>,
     pub(crate) clock: Arc<ClusterClock>,
     /// The total size of the entries that have been applied since the last snapshot, in bytes.
+    /// After a failed snapshot, this is `u64::MAX`, so that the snapshot remains due.
     pub(crate) bytes_since_snapshot: watch::Sender<u64>,
     /// Whether applying an entry has panicked.
     pub(crate) panicked: watch::Sender<bool>,
@@ -137,6 +138,15 @@ impl Applier {
             compared_interval: 0,
             checks,
         }
+    }
+
+    /// Returns the content of a snapshot of everything that has been applied.
+    pub(crate) fn freeze(&self) -> (SnapshotMeta, FrozenState) {
+        let meta = SnapshotMeta {
+            last_log_id: self.last_applied,
+            last_membership: self.membership.clone(),
+        };
+        (meta, self.applied.machine.read().freeze())
     }
 
     /// Passes `events` to the history, as all events between the last recorded revision and
@@ -262,34 +272,29 @@ impl RaftStateMachine<Types> for Applier {
 
         self.applied
             .bytes_since_snapshot
-            .send_modify(|sum| *sum += bytes);
+            .send_modify(|sum| *sum = sum.saturating_add(bytes));
         Ok(())
     }
 
-    /// Returns `None` if there is not enough free disk space for a snapshot, in which case openraft
-    /// tries again later. Attempting the write anyway could fail, and openraft would then stop this
-    /// node.
+    /// Returns `None` shortly after a failed snapshot. `snapshot_when_needed` then asks again.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        if force || self.snapshots.has_space().await {
-            Some(self.get_snapshot_builder().await)
-        } else {
-            None
+        if self.snapshots.is_backing_off() && !force {
+            return None;
         }
+        Some(self.get_snapshot_builder().await)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.applied.bytes_since_snapshot.send_replace(0);
-        let frozen = self.applied.machine.read().freeze();
+        let (meta, frozen) = self.freeze();
         // The most recent revisions may have produced no events. Record them anyway, so that the
         // history does not mistake them for a gap.
         self.record_history(frozen.revision(), Arc::new([]));
         SnapshotBuilder {
             frozen,
             history: self.history.clone(),
-            meta: SnapshotMeta {
-                last_log_id: self.last_applied,
-                last_membership: self.membership.clone(),
-            },
+            meta,
+            applied: Arc::clone(&self.applied),
             snapshots: Arc::clone(&self.snapshots),
         }
     }
@@ -340,6 +345,7 @@ impl RaftStateMachine<Types> for Applier {
 pub(crate) struct SnapshotBuilder {
     frozen: lockring_core::FrozenState,
     meta: SnapshotMeta,
+    applied: Arc<AppliedState>,
     snapshots: Arc<SnapshotStore>,
     history: Option<Arc<History>>,
 }
@@ -363,11 +369,19 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<openraft::alias::SnapshotOf<Types, Snapshot>> {
         self.sync_history().await?;
-        let meta = self.meta.clone();
-        let snapshot = self
+        let mut meta = self.meta.clone();
+        let name = snapshot::new_name(meta.last_log_id);
+        if !self
             .snapshots
-            .write(meta.clone(), self.frozen.clone())
-            .await?;
+            .write(&name, &meta, self.frozen.clone())
+            .await
+        {
+            // An error would make openraft stop the node. Instead, report a snapshot that covers no
+            // entries, which openraft ignores.
+            meta = SnapshotMeta::default();
+            self.applied.bytes_since_snapshot.send_replace(u64::MAX);
+        }
+        let snapshot = self.snapshots.published(name);
         Ok(openraft::Snapshot { meta, snapshot })
     }
 }

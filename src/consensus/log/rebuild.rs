@@ -29,11 +29,8 @@ use crate::consensus::raft::{
 };
 use crate::consensus::wire;
 use crate::network::ClusterIncarnation;
-use crate::random;
 use crate::storage::disk::Disk;
-use crate::storage::snapshots::{
-    LatestSnapshot, SnapshotError, SnapshotName, SnapshotReader, Snapshots,
-};
+use crate::storage::snapshots::{LatestSnapshot, SnapshotError, SnapshotReader, Snapshots};
 use crate::storage::wal::{self, ReadOnlyLog, Wal};
 use crate::storage::{Poison, SNAPSHOTS_DIR, WAL_DIR};
 
@@ -245,11 +242,11 @@ impl SavedState {
         };
         let write_snapshot = || {
             let files = Snapshots::open(disk, &dir.join(SNAPSHOTS_DIR))?;
-            let snapshot_id = format!("{:016x}", random::draw::<u64>());
-            let name = SnapshotName::parse(snapshot_log_id.index, &snapshot_id)?;
-            snapshot::write(&files, &name, &wire::encode(&meta), &self.machine.freeze())
+            let name = snapshot::new_name(meta.last_log_id);
+            let frozen = self.machine.freeze();
+            files.write(&name, &wire::encode(&meta), |sink| frozen.encode(sink))
         };
-        write_snapshot().map(drop).map_err(io::Error::other)
+        write_snapshot().map_err(io::Error::other)
     }
 }
 

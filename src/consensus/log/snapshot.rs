@@ -27,8 +27,11 @@ use crate::storage::snapshots::{
     IncomingSnapshot, SnapshotError, SnapshotName, SnapshotReader, Snapshots,
 };
 
-/// The minimum interval between two warnings about insufficient disk space.
-const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// The minimum delay after a failed snapshot before the next attempt.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
+/// The delay is also at least this multiple of the failed attempt's duration, so that a large state
+/// does not keep a nearly full disk busy.
+const RETRY_DELAY_FACTOR: u32 = 10;
 
 /// A complete and durable snapshot.
 #[derive(Debug)]
@@ -58,8 +61,8 @@ pub(crate) struct SnapshotStore {
     pub(crate) receiving: Arc<Semaphore>,
     /// The total number of snapshot bytes that this node has received since it started.
     pub(crate) received_bytes: AtomicU64,
-    /// When the last warning about insufficient disk space was logged.
-    warned_at: Mutex<Option<Instant>>,
+    /// After a failed snapshot, the earliest time for the next attempt.
+    retry_at: Mutex<Option<Instant>>,
 }
 
 fn to_io_error(error: SnapshotError) -> io::Error {
@@ -83,7 +86,7 @@ impl SnapshotStore {
             current: Mutex::new(current),
             receiving: Arc::new(Semaphore::new(1)),
             received_bytes: AtomicU64::new(0),
-            warned_at: Mutex::new(None),
+            retry_at: Mutex::new(None),
         })
     }
 
@@ -101,7 +104,7 @@ impl SnapshotStore {
         self.current.lock().as_ref()?.0.last_log_id
     }
 
-    fn published(&self, name: SnapshotName) -> Snapshot {
+    pub(crate) fn published(&self, name: SnapshotName) -> Snapshot {
         Snapshot {
             name,
             files: self.files.clone(),
@@ -109,9 +112,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Opens a snapshot and verifies the file, before it is sent to another node or used as a
-    /// backup. If the file is corrupt, this logs an error, and the caller must request a new
-    /// snapshot.
+    /// Opens a snapshot and verifies the file, before it is sent to another node. If the file is
+    /// corrupt, this logs an error, and the caller must request a new snapshot.
     pub(crate) async fn open_verified(&self, name: &SnapshotName) -> io::Result<SnapshotReader> {
         let files = self.files.clone();
         let wanted = name.clone();
@@ -136,55 +138,37 @@ impl SnapshotStore {
         verified
     }
 
-    /// Whether there is enough free disk space for another snapshot. If not, logs a rate-limited
-    /// warning.
-    pub(crate) async fn has_space(&self) -> bool {
-        let Some((_, Snapshot { name, files, .. })) = self.current() else {
-            return true;
-        };
-        let measured = offload(move || {
-            let last = files.read(&name)?.length()?;
-            // Require 25% more than the size of the last snapshot, because the state may have
-            // grown.
-            Ok::<_, SnapshotError>((last + last / 4, files.free_bytes()?))
-        });
-        let Ok(Ok((needed, free))) = measured.await else {
-            // If the disk has failed, writing the snapshot will report it.
-            return true;
-        };
-
-        if free >= needed {
-            return true;
-        }
-        let now = clock::instant();
-        let mut warned_at = self.warned_at.lock();
-        if warned_at.is_none_or(|at| now.saturating_duration_since(at) >= WARN_INTERVAL) {
-            *warned_at = Some(now);
-            tracing::warn!(
-                free_mb = free / 1_000_000,
-                needed_mb = needed / 1_000_000,
-                "not enough disk space for a snapshot; the Raft log cannot be compacted"
-            );
-        }
-        false
+    /// Whether a snapshot has failed so recently that the next attempt must wait.
+    pub(crate) fn is_backing_off(&self) -> bool {
+        self.retry_at.lock().is_some_and(|at| clock::instant() < at)
     }
 
-    /// Writes a frozen state machine to a new snapshot.
+    /// Writes a frozen state machine to the snapshot `name`, and returns whether that succeeded.
+    ///
+    /// A failure is only logged. The log still contains every entry, and the usual causes, such as
+    /// a nearly full disk, affect all nodes at the same time.
     pub(crate) async fn write(
         &self,
-        meta: SnapshotMeta,
+        name: &SnapshotName,
+        meta: &SnapshotMeta,
         frozen: FrozenState,
-    ) -> io::Result<Snapshot> {
-        let index = meta.last_log_id.map_or(0, |last| last.index);
-        let id = format!("{:016x}", random::draw::<u64>());
-        let name = SnapshotName::parse(index, &id).map_err(to_io_error)?;
+    ) -> bool {
+        let started = clock::instant();
         let files = self.files.clone();
-        let meta_bytes = wire::encode(&meta);
-        let name = offload(move || write(&files, &name, &meta_bytes, &frozen))
-            .await?
-            .map_err(to_io_error)?;
-        self.set_current(meta, name.clone()).await?;
-        Ok(self.published(name))
+        let file_name = name.clone();
+        let meta_bytes = wire::encode(meta);
+        let write = move || files.write(&file_name, &meta_bytes, |sink| frozen.encode(sink));
+        let written = offload(move || write().map_err(to_io_error)).await;
+
+        if let Err(error) = written.flatten() {
+            let now = clock::instant();
+            let delay = RETRY_DELAY_MIN.max((now - started) * RETRY_DELAY_FACTOR);
+            *self.retry_at.lock() = Some(now + delay);
+            tracing::warn!(%error, "cannot write a snapshot; the Raft log cannot be compacted");
+            return false;
+        }
+        self.set_current(meta.clone(), name.clone()).await;
+        true
     }
 
     /// Makes a snapshot the current one, and returns its state machine. Changes nothing if `check`
@@ -218,13 +202,13 @@ impl SnapshotStore {
             check(&machine)?;
             machine
         };
-        self.set_current(meta, name).await?;
+        self.set_current(meta, name).await;
         Ok(machine)
     }
 
     /// Makes a published snapshot the current one unless a newer one exists, and deletes the
     /// snapshots that it replaces.
-    async fn set_current(&self, meta: SnapshotMeta, name: SnapshotName) -> io::Result<()> {
+    async fn set_current(&self, meta: SnapshotMeta, name: SnapshotName) {
         {
             let mut current = self.current.lock();
             // A local snapshot can finish after a newer snapshot from the leader has been
@@ -232,35 +216,22 @@ impl SnapshotStore {
             if let Some((latest, _)) = &*current
                 && latest.last_log_id > meta.last_log_id
             {
-                return Ok(());
+                return;
             }
             *current = Some((meta, name.clone()));
         }
         let files = self.files.clone();
-        offload(move || files.remove_replaced_by(&name))
-            .await?
-            .map_err(to_io_error)
+        if let Ok(Err(error)) = offload(move || files.remove_replaced_by(&name)).await {
+            tracing::warn!(%error, "cannot delete an old snapshot");
+        }
     }
 }
 
-/// Writes a frozen state machine to a snapshot file. This function blocks.
-pub(crate) fn write(
-    files: &Snapshots,
-    name: &SnapshotName,
-    meta: &[u8],
-    frozen: &FrozenState,
-) -> Result<SnapshotName, SnapshotError> {
-    let mut writer = files.write(name, meta)?;
-    // The callback of `encode` cannot return an error, so keep the first error and skip the
-    // remaining writes.
-    let mut result = Ok(());
-    frozen.encode(&mut |bytes| {
-        if result.is_ok() {
-            result = writer.write(bytes);
-        }
-    });
-    result?;
-    writer.finish()
+/// Returns a new name for a snapshot that covers the log up to `last`.
+pub(crate) fn new_name(last: Option<LogId>) -> SnapshotName {
+    let index = last.map_or(0, |last| last.index);
+    let id = format!("{:016x}", random::draw::<u64>());
+    SnapshotName::parse(index, &id).expect("hexadecimal digits are valid")
 }
 
 /// Decodes the metadata of a snapshot file.
@@ -279,36 +250,4 @@ pub(crate) fn read_machine(mut reader: SnapshotReader) -> io::Result<Machine> {
         bytes.extend_from_slice(&chunk);
     }
     Machine::thaw(&bytes).map_err(io::Error::other)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
-
-    use super::super::applier::{AppliedState, Applier};
-    use super::super::invariants::Checks;
-    use super::*;
-    use crate::clock::ClusterClock;
-    use crate::consensus::settings::RaftSettings;
-    use crate::storage::disk::FaultDisk;
-
-    #[tokio::test]
-    async fn snapshot_is_delayed_until_the_disk_has_space_for_it() {
-        let disk = FaultDisk::new();
-        let files = Snapshots::open(Arc::new(disk.clone()), Path::new("snapshots")).unwrap();
-        let store = SnapshotStore::open(files).unwrap();
-        let (applied, _) = AppliedState::new(ClusterClock::default(), &RaftSettings::default());
-        let mut applier = Applier::new(applied, Arc::new(store), None, Checks::Enforced);
-        let mut first = applier.try_create_snapshot_builder(false).await.unwrap();
-        first.build_snapshot().await.unwrap();
-
-        // There is room for a second snapshot of the same size, but not for the growth margin.
-        let bytes = disk.used_bytes();
-        disk.limit_capacity(Some(2 * bytes));
-        assert!(applier.try_create_snapshot_builder(false).await.is_none());
-        disk.limit_capacity(Some(3 * bytes));
-        assert!(applier.try_create_snapshot_builder(false).await.is_some());
-    }
 }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::consensus::log::applier::Raft;
-use crate::consensus::replica::ReplicaInner;
+use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::watch::WaitUntil;
 
 /// How often the size of the log is checked.
@@ -46,6 +46,14 @@ pub(crate) async fn snapshot_when_needed(
         // openraft ignores the request while it is already taking a snapshot, so the loop may have
         // to repeat the request.
         sleep(REQUEST_INTERVAL).await;
+    }
+}
+
+impl Replica {
+    /// Requests a snapshot, so that earlier log entries can be purged. Does not wait for the
+    /// snapshot.
+    pub async fn compact(&self) {
+        self.inner.links.request_snapshot().await;
     }
 }
 

@@ -57,6 +57,13 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The overall timeout of a change, including the time that a new node needs to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// The maximum number of nodes in a cluster, including nodes that are being replaced. Together with
+/// the limit on addresses, this keeps the membership small enough for a snapshot's header.
+const NODES_MAX: usize = 32;
+
+/// How long a node may take to send its clients elsewhere before it is removed.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// How often a leader checks whether it can raise the feature level.
 const LEVEL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -339,6 +346,10 @@ impl ReplicaInner {
                 }
                 self.drop_member(id, rejoins_at).await?;
             }
+            None if self.status().members.len() + joining.rejoining.len() >= NODES_MAX => {
+                let why = format!("a cluster can have at most {NODES_MAX} nodes");
+                return Err(MembershipError::Refused(why));
+            }
             None => {}
         }
 
@@ -409,6 +420,16 @@ impl ReplicaInner {
         } else {
             ChangeMembers::RemoveNodes(BTreeSet::from([id]))
         };
+
+        // The node stops receiving the log with the removal, so its clients must leave first. If it
+        // does not respond, they are failing over anyway.
+        if self.links.is_up(id) {
+            let _: Result<(), _> = self.links.call(id, wire::LEAVE, &(), LEAVE_TIMEOUT).await;
+            // Another node may have failed in the meantime.
+            if is_voter {
+                self.check_majority_without(id).await?;
+            }
+        }
         self.change_with_rejoining(removal, id, rejoins_at).await
     }
 

@@ -8,13 +8,19 @@
 //! Instead, every node, leader or follower, runs a read barrier periodically. If no barrier
 //! succeeds within the contact limit, the node fails pending requests, closes its event streams,
 //! rejects new requests, and reports no leader. Its clients then fail over to another node.
+//!
+//! A node that is removed from the cluster loses contact, too. So that its clients do not have to
+//! wait for the contact limit, the leader announces the removal. The node then proceeds as in a
+//! graceful shutdown: it asks its clients to leave, and completes their commands while it still
+//! receives the log. Finally, it behaves as if it had lost contact.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lockring_core::NodeId;
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
-use tokio::time::{sleep_until, timeout_at};
+use tokio::time::{sleep_until, timeout, timeout_at};
 
 use crate::clock;
 use crate::consensus::net::health::UNRESPONSIVE_TICKS;
@@ -29,6 +35,15 @@ const BARRIER_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum time for which this node is considered up to date after a successful barrier. An
 /// election usually takes less time than this.
 const CURRENT_FOR_MIN: Duration = Duration::from_secs(1);
+
+/// How long a node that is about to be removed keeps accepting commands, so that Redis clients can
+/// release their locks, and interrupted waits can be cancelled.
+const LEAVE_PERIOD: Duration = Duration::from_secs(2);
+/// How long the node then waits for its pending commands, in addition to the timeout margin.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the node then waits for a new membership or a new leader before it resumes its
+/// barriers. If the node is still a member, they succeed, and the node serves clients again.
+const REMOVAL_PERIOD: Duration = Duration::from_secs(3);
 
 impl Replica {
     /// Waits until this node is a voter that the other voters can reach, so that it is safe to stop
@@ -85,11 +100,69 @@ impl ReplicaInner {
         Ok(())
     }
 
-    /// Runs the periodic read barriers until the replica stops.
+    /// Handles the leader's announcement that it is about to remove this node. Returns when this
+    /// node has stopped serving clients, or when the leader has been deposed.
+    pub(crate) async fn leave(&self) {
+        let mut role = self.role.clone();
+        let term = role.borrow().term;
+        self.removal_announced.notify_one();
+        // An error means that the replica has stopped.
+        let _ = role
+            .wait_until(|it| !it.reaches_quorum || it.term != term)
+            .await;
+    }
+
+    /// Keeps [`Role::reaches_quorum`] up to date until the replica stops.
     ///
     /// `role` is a weak reference because [`Self::watch_role`] owns the sender, and drops it to
     /// signal that openraft has stopped.
     pub(crate) async fn check_contact(self: Arc<Self>, role: Weak<watch::Sender<Role>>) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            // The barriers continue while the node is leaving, because it can still lose contact.
+            tokio::select! {
+                biased;
+                () = self.prepare_removal(&role) => {}
+                () = self.run_barriers(&role) => return,
+            }
+            let before = metrics.borrow_watched().clone();
+            update(&role, |role| {
+                role.reaches_quorum = false;
+                role.is_leaving = false;
+            });
+            self.proposals.reopen();
+
+            let decided = metrics.wait_until(|now| {
+                now.vote != before.vote || now.membership_config != before.membership_config
+            });
+            let _ = timeout_at(self.deadline(REMOVAL_PERIOD), decided).await;
+        }
+    }
+
+    /// Returns when a removal has been announced, and this node has no more commands in progress.
+    async fn prepare_removal(&self, role: &Weak<watch::Sender<Role>>) {
+        let mut roles = self.role.clone();
+        loop {
+            self.removal_announced.notified().await;
+            tracing::info!("the leader is removing this node, sending clients to other nodes");
+            update(role, |role| role.is_leaving = true);
+
+            let term = roles.borrow().term;
+            let election = roles.wait_until(|role| role.term != term);
+            if timeout(LEAVE_PERIOD, election).await.is_err() {
+                break;
+            }
+            // The new leader, which may be this node, knows nothing of the removal.
+            update(role, |role| role.is_leaving = false);
+        }
+
+        self.proposals.close();
+        // Commands that are still pending after the timeout fail as indeterminate.
+        let _ = timeout_at(self.deadline(DRAIN_TIMEOUT), self.proposals.wait()).await;
+    }
+
+    /// Runs the periodic read barriers until the replica stops.
+    async fn run_barriers(&self, role: &Weak<watch::Sender<Role>>) {
         let election_timeout = Duration::from_millis(2 * self.settings.election_ms);
         let current_for = CURRENT_FOR_MIN.max(election_timeout);
         let limit = self.settings.contact_limit();
@@ -140,15 +213,9 @@ impl ReplicaInner {
             }
 
             // Publish a success immediately, but a failure only once the contact limit has passed.
-            if let Some(role) = role.upgrade()
-                && (has_caught_up || (is_in_cluster && clock::now() >= contact_lost_at))
-            {
+            if has_caught_up || (is_in_cluster && clock::now() >= contact_lost_at) {
                 let reaches_quorum = has_caught_up || planted::is(Plant::KeepsClients);
-                role.send_if_modified(|role| {
-                    let differs = role.reaches_quorum != reaches_quorum;
-                    role.reaches_quorum = reaches_quorum;
-                    differs
-                });
+                update(role, |role| role.reaches_quorum = reaches_quorum);
             }
 
             let known = roles.borrow_and_update().clone();
@@ -179,5 +246,15 @@ impl ReplicaInner {
             .wait_until(|applied| applied.next_index >= index.next_index)
             .await
             .is_ok()
+    }
+}
+
+fn update(role: &Weak<watch::Sender<Role>>, change: impl FnOnce(&mut Role)) {
+    if let Some(role) = role.upgrade() {
+        role.send_if_modified(|role| {
+            let before = role.clone();
+            change(role);
+            *role != before
+        });
     }
 }

@@ -51,6 +51,11 @@ impl Replica {
         within: Duration,
     ) -> Result<Reply, ProposeError> {
         let inner = &self.inner;
+        let _in_progress = inner.proposals.token();
+        if inner.proposals.is_closed() {
+            return Err(inner.unready());
+        }
+
         let deadline = inner.deadline(within);
         let mut role = self.role();
         // Whether any attempt so far may have taken effect.

@@ -19,7 +19,6 @@ use crate::consensus::maintenance::compaction;
 use crate::consensus::net::links;
 use crate::consensus::net::snapshot_stream::{self, InstallError};
 use crate::consensus::raft::Vote;
-use crate::storage::snapshots::SnapshotReader;
 
 #[tokio::test(start_paused = true)]
 async fn another_node_takes_over_when_the_leader_stops() {
@@ -331,25 +330,6 @@ async fn node_catches_up_although_the_snapshot_of_the_leader_is_damaged() {
         cluster.agree().await;
         cluster.stop_all().await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn backup_of_an_idle_cluster_replaces_a_damaged_snapshot() {
-    let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
-    let replica = &cluster.nodes[&1];
-    let session = open_session(replica, 3_600_000).await;
-    granted(replica, session, "kept").await;
-    let damaged = take_snapshot(replica).await;
-    flip_a_bit(&damaged);
-
-    let (_, mut stream) = replica.backup(TIMEOUT).await.unwrap().unwrap();
-    let path = cluster.directory(1).join("backup");
-    let mut file = tokio::fs::File::create(&path).await.unwrap();
-    tokio::io::copy(&mut stream, &mut file).await.unwrap();
-
-    SnapshotReader::of_file(&path).unwrap().check().unwrap();
-    eventually("no damaged file", || (!damaged.exists()).then_some(())).await;
-    cluster.stop_all().await;
 }
 
 /// Sends a node the snapshot that it already has. This happens if a node stops after it has

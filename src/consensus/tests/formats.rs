@@ -323,9 +323,7 @@ fn files() -> Vec<(&'static str, Vec<u8>)> {
     let snapshots = directory.path().join("snapshots");
     let files = Snapshots::open(disk, &snapshots).unwrap();
     let name = SnapshotName::parse(7, "a").unwrap();
-    let mut snapshot = files.write(&name, b"meta").unwrap();
-    snapshot.write(b"state").unwrap();
-    snapshot.finish().unwrap();
+    files.write(&name, b"meta", |sink| sink(b"state")).unwrap();
     let read = |path: PathBuf| std::fs::read(path).unwrap();
     vec![
         ("log file", read(path.join("00000000000000000001.wal"))),

@@ -15,7 +15,7 @@ use crate::clock::ClusterClock;
 use crate::consensus::RaftSettings;
 use crate::consensus::log::applier::{AppliedState, Applier};
 use crate::consensus::log::invariants::Checks;
-use crate::consensus::log::snapshot::SnapshotStore;
+use crate::consensus::log::snapshot::{self, SnapshotStore};
 use crate::consensus::log::store::LogStore;
 use crate::consensus::raft::{EncodedEntry, LogEntry, LogId, SnapshotMeta, Types, Vote};
 use crate::invariant::VIOLATED;
@@ -189,7 +189,8 @@ async fn write_snapshot(directory: &TempDir, last: LogId) {
         ..SnapshotMeta::default()
     };
     let frozen = Machine::new().freeze();
-    open_snapshots(directory).write(meta, frozen).await.unwrap();
+    let name = snapshot::new_name(meta.last_log_id);
+    assert!(open_snapshots(directory).write(&name, &meta, frozen).await);
 }
 
 fn assert_violation<T: std::fmt::Debug>(result: io::Result<T>, rule: &str) {

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, poll};
-use lockring_core::level;
+use lockring_core::{Close, Op, SessionId, TokenId, level};
 use openraft::{ChangeMembers, EntryPayload, RaftLogReader};
 
-use super::cluster::{Cluster, TIMEOUT, certificate, eventually, granted, open_session, peer};
+use super::cluster::{
+    Cluster, TIMEOUT, certificate, eventually, granted, open_session, peer, request,
+};
 use crate::clock;
 use crate::consensus::raft::{Addresses, Member};
-use crate::consensus::{JoinStatus, MembershipError, RaftSettings};
+use crate::consensus::{JoinStatus, MembershipError, ProposeError, RaftSettings, Replica};
 use crate::invariant::VIOLATED;
 use crate::network::{
     AcknowledgedPositions, CallError, Certificate, ConnectedPeer, Dialer, FrameStream, Hello,
@@ -93,6 +95,106 @@ async fn nodes_join_and_leave() {
     .await;
 
     cluster.agree().await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_accepts_at_most_32_nodes() {
+    let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
+    let leader = &cluster.nodes[&cluster.leader().await].inner;
+    let current = leader.links.membership().unwrap();
+    let template = leader.links.member(1).unwrap();
+    let learners = (100..131).map(|id| (id, template.clone())).collect();
+    let learners = ChangeMembers::AddNodes(learners);
+    leader.change_members(&current, learners).await.unwrap();
+
+    cluster.start(2).await;
+    let address = peer(2);
+    let joined = cluster.nodes[&1].join(2, format!("http://{address}"), address);
+    let error = joined.await.unwrap_err().to_string();
+    assert!(error.contains("at most 32 nodes"), "{error}");
+    cluster.stop_all().await;
+}
+
+/// Proposes commands at `replica` until one of them fails. Returns the error and the duration of
+/// the slowest attempt.
+async fn propose_until_failure(replica: &Replica) -> (ProposeError, Duration) {
+    let mut slowest = Duration::ZERO;
+    loop {
+        let started = clock::now();
+        let command = request(replica, Op::Close(Close::done(SessionId::from_bits(1))));
+        let result = replica.propose(TokenId::default(), command, TIMEOUT).await;
+        slowest = slowest.max(started.elapsed());
+        if let Err(error) = result {
+            return (error, slowest);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_node_completes_its_commands_and_rejects_new_ones_at_once() {
+    for removed in [1, 2] {
+        let mut cluster = Cluster::three().await;
+        cluster.make_leader(1).await;
+        let replica = &cluster.nodes[&removed];
+        let (result, (error, slowest)) = tokio::join!(
+            cluster.nodes[&3].remove(removed),
+            propose_until_failure(replica)
+        );
+        result.unwrap();
+        assert!(matches!(error, ProposeError::Unready { .. }), "{error}");
+        assert!(slowest < Duration::from_millis(200), "{slowest:?}");
+
+        // The node does not return to service, although the cluster is idle.
+        let mut role = replica.role();
+        assert!(!role.borrow().reaches_quorum);
+        let returned = role.wait_for(|role| role.reaches_quorum);
+        assert!(tokio::time::timeout(TIMEOUT, returned).await.is_err());
+        cluster.stop_all().await;
+    }
+}
+
+/// Waiting calls are cancelled, and Redis clients release their locks, once the node is leaving.
+#[tokio::test(start_paused = true)]
+async fn leaving_node_still_commits_commands() {
+    let mut cluster = Cluster::three().await;
+    cluster.make_leader(1).await;
+    let leaving = &cluster.nodes[&2];
+    let client = async {
+        leaving.role().wait_for(|it| it.is_leaving).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        open_session(leaving, 60_000).await;
+    };
+    tokio::join!(cluster.nodes[&1].remove(2), client).0.unwrap();
+    cluster.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_is_cancelled_if_another_node_fails_while_the_node_is_leaving() {
+    for failing in [1, 3] {
+        let mut cluster = Cluster::three().await;
+        cluster.make_leader(1).await;
+        let leader = cluster.nodes[&1].clone();
+        let mut role = cluster.nodes[&2].role();
+        let failure = async {
+            role.wait_for(|it| it.is_leaving).await.unwrap();
+            cluster.stop(failing).await;
+        };
+        tokio::join!(leader.remove(2), failure).0.unwrap_err();
+
+        open_session(&cluster.nodes[&2], 60_000).await;
+        assert_eq!(members(&cluster, 2).len(), 3);
+        cluster.stop_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_serves_clients_again_if_its_removal_does_not_happen() {
+    let mut cluster = Cluster::three().await;
+    let follower = &cluster.nodes[&cluster.follower().await];
+    follower.inner.leave().await;
+    assert!(!follower.role().borrow().reaches_quorum);
+    open_session(follower, 60_000).await;
     cluster.stop_all().await;
 }
 
@@ -268,6 +370,9 @@ async fn leader_that_gets_a_new_address_votes_again() {
         .await
         .unwrap();
 
+    // The node has sent its clients away for the removal.
+    let is_serving = || replica.role().borrow().reaches_quorum.then_some(());
+    eventually("the node serves clients again", is_serving).await;
     replica.read_barrier(TIMEOUT).await.unwrap();
     assert_eq!(replica.api_of(leader).unwrap(), api);
     assert_eq!(replica.inner.links.voters().len(), 3);

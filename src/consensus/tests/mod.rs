@@ -1,6 +1,7 @@
 //! Tests that run complete replicas in one process, with logs in temporary directories and an
 //! in-memory network. Nearly all of them run in virtual time; see [`cluster`].
 
+mod backup;
 mod cluster;
 mod data_loss;
 mod failover;

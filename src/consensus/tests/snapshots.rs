@@ -114,9 +114,8 @@ async fn invalid_snapshot_from_a_peer_is_rejected() {
     };
     for (nth, (offered, in_file, payload, reason)) in cases.into_iter().enumerate() {
         let name = SnapshotName::parse(900, &nth.to_string()).unwrap();
-        let mut writer = files.write(&name, &wire::encode(&in_file)).unwrap();
-        writer.write(payload).unwrap();
-        writer.finish().unwrap();
+        let meta = wire::encode(&in_file);
+        files.write(&name, &meta, |sink| sink(payload)).unwrap();
         let reader = files.read(&name).unwrap();
         let error = snapshot_stream::send(&leader.links.dialer, &target, vote, offered, reader)
             .await

@@ -219,12 +219,31 @@ async fn commands_and_reads_fail_without_a_majority() {
     cluster.stop_all().await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn unfinished_backup_is_not_reported_as_a_missing_leader() {
+/// Returns how many entries it takes to commit one command for each of `tokens`, if the commands
+/// arrive one per turn of the runtime, after a first group of eight.
+async fn entries_for_arrivals(tokens: Vec<TokenId>) -> u64 {
     let mut cluster = Cluster::begin(&[1], RaftSettings::default()).await;
     let replica = &cluster.nodes[&1];
-    open_session(replica, 60_000).await;
-    assert!(replica.backup(Duration::ZERO).await.unwrap().is_none());
-    assert!(replica.backup(TIMEOUT).await.unwrap().is_some());
+    open_session(replica, 3_600_000).await;
+    let before = replica.inner.wal.entries().end;
+
+    let commands = tokens.into_iter().enumerate().map(async |(nth, token)| {
+        for _ in 8..nth {
+            tokio::task::yield_now().await;
+        }
+        let close = Op::Close(Close::done(lockring_core::SessionId::from_bits(1)));
+        replica.propose(token, close.into(), TIMEOUT).await.unwrap();
+    });
+    futures_util::future::join_all(commands).await;
+    let entries = replica.inner.wal.entries().end - before;
     cluster.stop_all().await;
+    entries
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_that_keep_arriving_share_an_entry_unless_a_quiet_token_is_waiting() {
+    let mut tokens = vec![TokenId::named("busy"); 25];
+    assert_eq!(entries_for_arrivals(tokens.clone()).await, 1);
+    tokens[0] = TokenId::named("quiet");
+    assert!(entries_for_arrivals(tokens).await > 1);
 }

@@ -490,8 +490,8 @@ impl DiskFile for FaultFile {
         Ok(self.file as u64)
     }
 
-    fn origin(&self) -> io::Result<u64> {
-        self.id()
+    fn modified_s(&self) -> io::Result<u64> {
+        Ok(0)
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -63,12 +63,11 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Returns an ID that remains the same when the file is renamed or written, but differs for a
-    /// copy of the file.
+    /// copy of the file. The ID survives a power failure.
     fn id(&self) -> io::Result<u64>;
 
-    /// Like [`Self::id`], but for a file that is written only once. The value also changes if the
-    /// file is modified long after its creation, for example by copying another file over it.
-    fn origin(&self) -> io::Result<u64>;
+    /// Returns when the file was last written, in seconds since the Unix epoch.
+    fn modified_s(&self) -> io::Result<u64>;
 
     /// Makes the written data and the file's length durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::fs::statvfs;
+use rustix::fs::{fstatfs, statvfs};
 
 use super::{Disk, DiskFile};
 
@@ -107,12 +107,26 @@ impl Disk for RealDisk {
     }
 }
 
-/// A file that is modified more than this long after its creation is treated as overwritten, which
-/// changes its `origin`.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(60);
-
 #[derive(Debug)]
 struct RealFile(File);
+
+/// The `statfs` types of ext4, XFS and overlayfs, which is nearly always on top of the other two.
+///
+/// These file systems reuse the inode number of a deleted file right away, so only the creation
+/// time reveals a file that was deleted and restored. They also keep that time after a power
+/// failure. Others need not: until Linux 6.17, btrfs lost the creation time of a file that it
+/// recovered from its fsync log, and every node would have mistaken its own files for copies.
+const KEEPS_CREATION_TIME: [u64; 3] = [0xEF53, 0x5846_5342, 0x794C_7630];
+
+/// Computes [`DiskFile::id`]. `file_system` is a type that `statfs` reports.
+fn file_id(file_system: u64, inode: u64, created: Duration) -> u64 {
+    let id = inode.rotate_left(32);
+    if KEEPS_CREATION_TIME.contains(&file_system) {
+        id ^ created.as_nanos() as u64
+    } else {
+        id
+    }
+}
 
 impl DiskFile for RealFile {
     fn length(&self) -> io::Result<u64> {
@@ -141,23 +155,13 @@ impl DiskFile for RealFile {
 
     fn id(&self) -> io::Result<u64> {
         let metadata = self.0.metadata()?;
-        // Use zero if the file system does not record creation times.
         let created = metadata.created().map_or(Duration::ZERO, since_epoch);
-        // Neither value is unique alone: two files can have the same creation time, and the inode
-        // number of a deleted file is reused. Combine both.
-        Ok(created.as_nanos() as u64 ^ metadata.ino().rotate_left(32))
+        let file_system = fstatfs(&self.0)?.f_type as u64;
+        Ok(file_id(file_system, metadata.ino(), created))
     }
 
-    fn origin(&self) -> io::Result<u64> {
-        let metadata = self.0.metadata()?;
-        let created = metadata.created().map_or(Duration::ZERO, since_epoch);
-        // A copy that is written over the original (`cp -rf copy/. data`) keeps the inode number
-        // and the creation time, so only the modification time reveals it.
-        let modified_after = since_epoch(metadata.modified()?).abs_diff(created);
-        let is_overwritten = !created.is_zero() && modified_after > WRITTEN_WITHIN;
-        let id = self.id()?;
-        // Any value other than `id` would do, because the caller only tests for equality.
-        Ok(if is_overwritten { id ^ 1 } else { id })
+    fn modified_s(&self) -> io::Result<u64> {
+        Ok(since_epoch(self.0.metadata()?.modified()?).as_secs())
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -181,16 +185,19 @@ mod tests {
     }
 
     #[test]
-    fn origin_of_a_file_changes_when_it_is_overwritten_later() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("identity");
-        let file = RealDisk.create(&path).unwrap();
-        let origin = file.origin().unwrap();
-        file.write_at(b"new", 0).unwrap();
-        assert_eq!(file.origin().unwrap(), origin);
-        let later = std::time::SystemTime::now() + std::time::Duration::from_secs(120);
-        File::open(&path).unwrap().set_modified(later).unwrap();
-        assert_ne!(RealDisk.open(&path).unwrap().origin().unwrap(), origin);
+    fn file_that_is_restored_to_the_same_inode_on_ext4_is_a_copy() {
+        let id = |created_s| file_id(0xEF53, 12, Duration::from_secs(created_s));
+        assert_ne!(id(1_000), id(2_000));
+    }
+
+    #[test]
+    fn file_that_loses_its_creation_time_on_btrfs_is_not_a_copy() {
+        let id = |inode, created| file_id(0x9123_683E, inode, created);
+        let created = Duration::from_secs(1_000);
+        for after_a_power_failure in [Duration::ZERO, Duration::MAX] {
+            assert_eq!(id(12, after_a_power_failure), id(12, created));
+        }
+        assert_ne!(id(13, created), id(12, created));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::{SnapshotError, SnapshotName, Snapshots, WRITING, failed};
+use super::{SnapshotError, SnapshotName, failed};
 use crate::storage::disk::{self, DiskFile, DiskStream, RealDisk};
 
 const MAGIC: [u8; 8] = *b"locksnp\x01";
@@ -41,113 +41,76 @@ const CHUNK_HEAD_BYTES: usize = 2 * FIELD_BYTES;
 const TOTAL_BYTES: usize = 8;
 const TRAILER_BYTES: usize = CHUNK_HEAD_BYTES + TOTAL_BYTES;
 
-/// Writes a snapshot. If the writer is dropped before `finish`, the next [`Snapshots::open`]
-/// deletes the file.
-#[derive(Debug)]
-pub struct SnapshotWriter {
-    snapshots: Snapshots,
-    name: SnapshotName,
-    path: PathBuf,
-    file: Arc<dyn DiskFile>,
-    /// The offset of the next chunk.
-    at: u64,
-    /// The file is fsynced up to this offset.
-    synced: u64,
-    /// The total length of the chunks so far.
-    total: u64,
-    chunk: Vec<u8>,
-}
+/// The callback that receives the payload of a snapshot, piece by piece.
+pub type Sink<'a> = &'a mut dyn FnMut(&[u8]);
 
-impl SnapshotWriter {
-    pub(super) fn new(
-        snapshots: Snapshots,
-        name: SnapshotName,
-        file: Arc<dyn DiskFile>,
-        meta: &[u8],
-    ) -> Result<Self, SnapshotError> {
-        assert!(
-            meta.len() <= META_BYTES_MAX,
-            "the meta bytes are at most 1 MiB"
-        );
-        let mut head = MAGIC.to_vec();
-        head.extend_from_slice(&(meta.len() as u32).to_le_bytes());
-        head.extend_from_slice(meta);
-        head.extend_from_slice(&crc32c::crc32c(&head).to_le_bytes());
-
-        let path = snapshots.path(&name, WRITING);
-        file.write_at(&head, 0).map_err(failed("writing", &path))?;
-        let at = head.len() as u64;
-        Ok(Self {
-            snapshots,
-            name,
-            path,
-            file,
-            at,
-            synced: 0,
-            total: 0,
-            chunk: Vec::new(),
-        })
+/// Encodes a snapshot file, and passes it to `out` in pieces of about [`CHUNK_BYTES`]. `payload`
+/// must pass the content to its argument.
+///
+/// # Errors
+/// Returns the first error of `out`, or an error if `meta` exceeds 1 MiB.
+pub fn encode(
+    meta: &[u8],
+    payload: impl FnOnce(Sink<'_>),
+    mut out: impl FnMut(Vec<u8>) -> io::Result<()>,
+) -> io::Result<()> {
+    if meta.len() > META_BYTES_MAX {
+        return Err(io::Error::other("the snapshot's metadata exceeds 1 MiB"));
     }
+    let mut head = MAGIC.to_vec();
+    head.extend_from_slice(&(meta.len() as u32).to_le_bytes());
+    head.extend_from_slice(meta);
+    head.extend_from_slice(&crc32c::crc32c(&head).to_le_bytes());
+    let mut chunks = Chunks {
+        at: head.len() as u64,
+        ..Chunks::default()
+    };
 
-    /// Writes the next bytes of the payload.
-    ///
-    /// # Errors
-    /// Returns an error if a disk operation fails. The snapshot can then no longer be finished.
-    pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
-        while !bytes.is_empty() {
-            let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
-            self.chunk.extend_from_slice(&bytes[..taken]);
-            bytes = &bytes[taken..];
-            if self.chunk.len() == CHUNK_BYTES {
-                self.write_chunk()?;
+    // The sink cannot return an error, so keep the first error and skip the rest of the payload.
+    let mut result = out(head);
+    payload(&mut |mut bytes| {
+        while result.is_ok() && !bytes.is_empty() {
+            let (taken, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - chunks.next.len()));
+            chunks.next.extend_from_slice(taken);
+            bytes = rest;
+            if chunks.next.len() == CHUNK_BYTES {
+                result = out(chunks.finish_chunk());
             }
         }
-        Ok(())
-    }
+    });
+    result?;
 
-    /// Writes the trailer, fsyncs the file, and renames it to its final name.
-    ///
-    /// # Errors
-    /// Returns an error if a disk operation fails. The rename may have taken effect anyway, so the
-    /// snapshot may exist after a restart.
-    pub fn finish(mut self) -> Result<SnapshotName, SnapshotError> {
-        if !self.chunk.is_empty() {
-            self.write_chunk()?;
-        }
-        let total = self.total.to_le_bytes();
-        let mut end = 0_u32.to_le_bytes().to_vec();
-        end.extend_from_slice(&checksum(self.at, &total).to_le_bytes());
-        end.extend_from_slice(&total);
-        self.file
-            .write_at(&end, self.at)
-            .map_err(failed("writing", &self.path))?;
-        self.file
-            .sync_data()
-            .map_err(failed("syncing", &self.path))?;
-        self.snapshots.publish(&self.name, WRITING)?;
-        Ok(self.name)
+    if !chunks.next.is_empty() {
+        out(chunks.finish_chunk())?;
     }
+    out(frame(0, chunks.at, &chunks.total.to_le_bytes()))
+}
 
-    fn write_chunk(&mut self) -> Result<(), SnapshotError> {
-        let mut bytes = Vec::with_capacity(CHUNK_HEAD_BYTES + self.chunk.len());
-        bytes.extend_from_slice(&(self.chunk.len() as u32).to_le_bytes());
-        bytes.extend_from_slice(&checksum(self.at, &self.chunk).to_le_bytes());
-        bytes.extend_from_slice(&self.chunk);
-        self.file
-            .write_at(&bytes, self.at)
-            .map_err(failed("writing", &self.path))?;
+/// The chunks of a file that is being encoded.
+#[derive(Default)]
+struct Chunks {
+    /// The offset of the next chunk.
+    at: u64,
+    /// The total length of the finished chunks.
+    total: u64,
+    /// The payload of the next chunk so far.
+    next: Vec<u8>,
+}
+
+impl Chunks {
+    fn finish_chunk(&mut self) -> Vec<u8> {
+        let bytes = frame(self.next.len() as u32, self.at, &self.next);
         self.at += bytes.len() as u64;
-        self.total += self.chunk.len() as u64;
-        self.chunk.clear();
-
-        if self.at - self.synced >= disk::BYTES_PER_SYNC {
-            self.file
-                .sync_data()
-                .map_err(failed("syncing", &self.path))?;
-            self.synced = self.at;
-        }
-        Ok(())
+        self.total += self.next.len() as u64;
+        self.next.clear();
+        bytes
     }
+}
+
+/// Encodes a chunk or the trailer for the file offset `at`.
+fn frame(length: u32, at: u64, body: &[u8]) -> Vec<u8> {
+    let checksum = checksum(at, body);
+    [&length.to_le_bytes(), &checksum.to_le_bytes(), body].concat()
 }
 
 /// Reads a complete snapshot.
@@ -157,7 +120,7 @@ pub struct SnapshotReader {
     pub name: SnapshotName,
     /// The path of the snapshot file.
     pub path: PathBuf,
-    /// The `meta` bytes that were passed to [`Snapshots::write`].
+    /// The `meta` bytes that were passed to [`encode`].
     pub meta: Bytes,
     file: Arc<dyn DiskFile>,
     /// The offset of the first chunk.

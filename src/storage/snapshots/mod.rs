@@ -24,13 +24,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::disk::Disk;
+use super::disk::{BYTES_PER_SYNC, Disk};
 
-pub use self::file::{SnapshotReader, SnapshotWriter};
+pub use self::file::{Sink, SnapshotReader, encode};
 pub use self::incoming::IncomingSnapshot;
 
 /// The maximum length of a snapshot ID, in bytes.
 pub const ID_BYTES_MAX: usize = 128;
+
+/// The space that a new snapshot leaves for the Raft log, which is still being written, if `free`
+/// bytes are free. On a nearly full disk, the snapshot may use most of the space, because only a
+/// snapshot allows the log to shrink.
+fn log_room(free: u64) -> u64 {
+    (free / 4).min(32 << 20)
+}
 
 /// The file name suffixes, which the module documentation describes.
 const COMPLETE: &str = ".snapshot";
@@ -159,14 +166,57 @@ impl Snapshots {
         self.list_with_suffix(COMPLETE)
     }
 
-    /// Starts writing a snapshot. `meta` is stored in the header, and must not exceed 1 MiB.
+    /// Durably writes a snapshot. See [`encode`] for `meta` and `payload`.
     ///
     /// # Errors
-    /// Returns an error if a disk operation fails.
-    pub fn write(&self, name: &SnapshotName, meta: &[u8]) -> Result<SnapshotWriter, SnapshotError> {
+    /// Returns an error if a disk operation fails, or if the snapshot would leave too little space
+    /// for the Raft log. The unfinished file is then deleted. If only the last step has failed, the
+    /// complete snapshot may exist anyway.
+    pub fn write(
+        &self,
+        name: &SnapshotName,
+        meta: &[u8],
+        payload: impl FnOnce(Sink<'_>),
+    ) -> Result<(), SnapshotError> {
         let path = self.path(name, WRITING);
-        let file = self.disk.create(&path).map_err(failed("creating", &path))?;
-        SnapshotWriter::new(self.clone(), name.clone(), file, meta)
+        let written = self
+            .write_file(&path, meta, payload)
+            .map_err(failed("writing", &path))
+            .and_then(|()| self.publish(name, WRITING));
+        if written.is_err() {
+            // If the file exists but cannot be deleted, the next `open` deletes it.
+            let _ = self.disk.remove(&path);
+        }
+        written
+    }
+
+    fn write_file(
+        &self,
+        path: &Path,
+        meta: &[u8],
+        payload: impl FnOnce(Sink<'_>),
+    ) -> io::Result<()> {
+        self.recreate_dir()?;
+        let log_room = log_room(self.disk.free_bytes(&self.dir)?);
+        let file = self.disk.create(path)?;
+
+        let mut end = 0;
+        let mut synced = 0;
+        encode(meta, payload, |bytes| {
+            let length = bytes.len() as u64;
+            if self.disk.free_bytes(&self.dir)? < length + log_room {
+                let why = "not enough disk space for a snapshot";
+                return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+            }
+            file.write_at(&bytes, end)?;
+            end += length;
+            if end - synced >= BYTES_PER_SYNC {
+                file.sync_data()?;
+                synced = end;
+            }
+            Ok(())
+        })?;
+        file.sync_data()
     }
 
     /// Opens a snapshot for reading. This checks its header; each chunk is checked when it is read.
@@ -237,9 +287,11 @@ impl Snapshots {
         name: &SnapshotName,
         bytes: u64,
     ) -> Result<IncomingSnapshot, SnapshotError> {
+        self.recreate_dir().map_err(failed("creating", &self.dir))?;
         self.remove(PART, |other| other != name)?;
         let incoming = IncomingSnapshot::open(self.clone(), name.clone())?;
-        if bytes.saturating_sub(incoming.offset) > self.free_bytes()? {
+        let free = self.free_bytes()?;
+        if bytes.saturating_sub(incoming.offset) > free - log_room(free) {
             return Err(failed("receiving", &incoming.path)(
                 io::ErrorKind::StorageFull.into(),
             ));
@@ -247,11 +299,14 @@ impl Snapshots {
         Ok(incoming)
     }
 
-    /// Returns the free space on the disk, in bytes.
-    ///
-    /// # Errors
-    /// Returns an error if a disk operation fails.
-    pub fn free_bytes(&self) -> Result<u64, SnapshotError> {
+    /// Creates the directory again if it was deleted, because it is empty until the first snapshot,
+    /// and scripts delete empty directories. Fails if the whole data directory is gone.
+    fn recreate_dir(&self) -> io::Result<()> {
+        self.disk.list(self.dir.parent().unwrap_or(&self.dir))?;
+        self.disk.create_dir(&self.dir)
+    }
+
+    fn free_bytes(&self) -> Result<u64, SnapshotError> {
         self.disk
             .free_bytes(&self.dir)
             .map_err(failed("reading the free space of", &self.dir))

@@ -19,14 +19,16 @@ fn payload(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at * 31 + at / 251) as u8).collect()
 }
 
+fn try_write(snapshots: &Snapshots, index: u64, length: usize) -> Result<(), SnapshotError> {
+    let meta = format!("meta {index}");
+    snapshots.write(&name(index), meta.as_bytes(), |sink| {
+        payload(length).chunks(1000).for_each(sink);
+    })
+}
+
 fn write(snapshots: &Snapshots, index: u64, length: usize) -> SnapshotName {
-    let mut writer = snapshots
-        .write(&name(index), format!("meta {index}").as_bytes())
-        .unwrap();
-    for piece in payload(length).chunks(1000) {
-        writer.write(piece).unwrap();
-    }
-    writer.finish().unwrap()
+    try_write(snapshots, index, length).unwrap();
+    name(index)
 }
 
 fn read(reader: &mut SnapshotReader) -> Result<Vec<u8>, SnapshotError> {
@@ -63,6 +65,35 @@ fn snapshot_is_stored_on_a_real_disk() {
     write(&open(), 4, 10_000_000);
     let mut reader = open().latest().unwrap().valid.unwrap();
     assert_eq!(read(&mut reader).unwrap(), payload(10_000_000));
+}
+
+#[test]
+fn deleted_directory_is_recreated_unless_the_data_directory_is_gone_too() {
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
+    let snapshots = Snapshots::open(Arc::new(RealDisk), &data.join(DIR)).unwrap();
+    std::fs::remove_dir(data.join(DIR)).unwrap();
+    snapshots.receive(&name(1), 100).unwrap();
+    std::fs::remove_dir_all(data.join(DIR)).unwrap();
+    write(&snapshots, 2, 100);
+
+    std::fs::remove_dir_all(&data).unwrap();
+    try_write(&snapshots, 3, 100).unwrap_err();
+    assert!(!data.exists());
+}
+
+#[test]
+fn snapshot_is_abandoned_while_the_log_still_has_room() {
+    let disk = FaultDisk::new();
+    disk.limit_capacity(Some(1_000_000));
+    let snapshots = open(&disk);
+    let error = try_write(&snapshots, 1, 900_000).unwrap_err().to_string();
+    assert!(error.contains("not enough disk space"), "{error}");
+    assert_eq!(disk.used_bytes(), 0);
+    for operations in 0..disk.history().len() {
+        assert!(disk.crash_at(operations, Tear::Everything).used_bytes() <= 750_000);
+    }
+    write(&snapshots, 2, 700_000);
 }
 
 #[test]
@@ -223,10 +254,10 @@ async fn snapshot_that_does_not_fit_on_the_disk_is_refused() {
     let disk = FaultDisk::new();
     disk.limit_capacity(Some(1000));
     let snapshots = open(&disk);
-    let refused = snapshots.receive(&name(5), 1001).unwrap_err().to_string();
+    let refused = snapshots.receive(&name(5), 751).unwrap_err().to_string();
     assert!(refused.contains("no storage space"), "{refused}");
-    let incoming = snapshots.receive(&name(5), 1000).unwrap();
+    let incoming = snapshots.receive(&name(5), 750).unwrap();
     incoming.stream().write_all(&[1; 600]).await.unwrap();
-    // Only the missing 400 bytes have to fit.
-    assert_eq!(snapshots.receive(&name(5), 1000).unwrap().offset, 600);
+    // Only the missing 150 bytes have to fit.
+    assert_eq!(snapshots.receive(&name(5), 750).unwrap().offset, 600);
 }

@@ -120,11 +120,16 @@ impl Maintainer {
         if let Spare::Ready(file) = &*spare {
             let file = Arc::clone(file);
             *spare = Spare::None;
-            return Ok(NewFile {
-                file,
-                path: self.files.spare_path(),
-                filled: self.files.segment_bytes,
-            });
+            // The file contains only zeros, so an operator who needs space may have deleted it,
+            // truncated it, or replaced it with a sparse copy.
+            let path = self.files.spare_path();
+            let filled = self.files.segment_bytes;
+            let is_unchanged = |at_path: Arc<dyn DiskFile>| {
+                Ok(at_path.id()? == file.id()? && at_path.length()? == filled)
+            };
+            if let Ok(true) = self.files.disk.open(&path).and_then(is_unchanged) {
+                return Ok(NewFile { file, path, filled });
+            }
         }
         if matches!(*spare, Spare::Failed) {
             *spare = Spare::None;
@@ -246,6 +251,8 @@ impl Files {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
     use crate::storage::disk::{FaultDisk, Operation};
 
@@ -270,6 +277,23 @@ mod tests {
         assert!(!prepare(), "it is tried again only for the next segment");
         assert_eq!(maintainer.take().unwrap().filled, 0);
         assert!(prepare());
+
+        disk.remove(Path::new("wal/spare.new")).unwrap();
+        assert_eq!(maintainer.take().unwrap().filled, 0, "the spare is gone");
+
+        assert!(prepare());
+        let spare = disk.open(Path::new("wal/spare.new")).unwrap();
+        spare
+            .write_at(&[0], maintainer.files.segment_bytes)
+            .unwrap();
+        assert_eq!(maintainer.take().unwrap().filled, 0, "its length differs");
+
+        assert!(prepare());
+        disk.remove(Path::new("wal/spare.new")).unwrap();
+        let copy = disk.create(Path::new("wal/spare.new")).unwrap();
+        copy.write_at(&[0], maintainer.files.segment_bytes - 1)
+            .unwrap();
+        assert_eq!(maintainer.take().unwrap().filled, 0, "it is another file");
         maintainer.stop();
     }
 }

@@ -5,9 +5,10 @@
 //! have lost acknowledged entries and votes. The marker makes the loss detectable. For the same
 //! reason, a missing marker is also an error.
 //!
-//! The marker is an empty file with a name like `newest-00000000000000000008-1f0c5a9e33d27b40`. The
-//! first part is the segment's number. The second part combines the [file IDs] of the segment and
-//! of the marker itself, so that a copy of either file does not match.
+//! The marker has a name like `newest-00000000000000000008-1f0c5a9e33d27b40`. The first part is the
+//! segment's number. The second part combines the [file IDs] of the segment and of the marker
+//! itself, so that a copy of either file does not match. The file's text is never read. It is there
+//! for operators, and for scripts that delete empty files.
 //!
 //! Updating the marker is therefore a single rename, which is atomic and needs no data block on a
 //! full disk. Pebble records its current manifest in a file name, too (`vfs/atomicfs/marker.go`).
@@ -26,9 +27,15 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use super::segment::Segment;
-use crate::storage::disk::Disk;
+use super::segment::{self, Segment};
+use crate::storage::disk::{Disk, DiskFile};
+
+const TEXT: &str = "\
+The name of this file identifies the latest segment of lockring's Raft log.
+Do not delete, rename or restore this file. The node does not start without it.
+";
 
 /// The information that is encoded in a marker's file name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +55,7 @@ impl Marker {
     /// because a segment without a marker is treated as data loss.
     pub(super) fn create(disk: &dyn Disk, dir: &Path) -> io::Result<Self> {
         let marker = Self::default();
-        disk.create(&marker.path(dir))?;
+        create_file(disk, &marker.path(dir))?;
         disk.sync_dir(dir)?;
         Ok(marker)
     }
@@ -56,7 +63,7 @@ impl Marker {
     /// Whether `segment` and the marker file are the originals whose file IDs the marker's name
     /// records, rather than copies.
     pub(super) fn is_for(self, disk: &dyn Disk, dir: &Path, segment: &Segment) -> io::Result<bool> {
-        Ok(self == self.renamed_for(disk, dir, segment)?)
+        Ok(self == Self::of(&*disk.open(&self.path(dir))?, segment)?)
     }
 
     /// Deletes all other markers.
@@ -74,28 +81,41 @@ impl Marker {
 
     /// Durably records `segment` as the latest segment. The segment's directory entry must already
     /// be durable.
+    ///
+    /// If the marker file has been deleted, this creates a new one. That cannot hide a loss,
+    /// because the caller has had `segment` open since it verified or created the log.
     pub(super) fn record(
         &mut self,
         disk: &dyn Disk,
         dir: &Path,
         segment: &Segment,
     ) -> io::Result<()> {
-        let new = self.renamed_for(disk, dir, segment)?;
-        if new != *self {
-            disk.rename(&self.path(dir), &new.path(dir))?;
+        let mut path = self.path(dir);
+        let file = match disk.open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                path = segment::unfinished(dir, "marker");
+                let file = create_file(disk, &path)?;
+                tracing::warn!(?dir, "the WAL's marker file was deleted, recreating it");
+                file
+            }
+            opened => opened?,
+        };
+
+        let new = Self::of(&*file, segment)?;
+        if new.path(dir) != path {
+            disk.rename(&path, &new.path(dir))?;
             disk.sync_dir(dir)?;
             *self = new;
         }
         Ok(())
     }
 
-    /// Returns the marker that would identify `segment` as the latest segment. Changes no file.
-    fn renamed_for(self, disk: &dyn Disk, dir: &Path, segment: &Segment) -> io::Result<Self> {
-        let own_id = disk.open(&self.path(dir))?.id()?;
+    /// Returns the name that the marker `file` must have in order to identify `segment`.
+    fn of(file: &dyn DiskFile, segment: &Segment) -> io::Result<Self> {
         Ok(Self {
             newest: segment.number,
             // Rotate one of the IDs, so that similar IDs do not cancel out in the XOR.
-            file_ids: segment.file.id()? ^ own_id.rotate_left(16),
+            file_ids: segment.file.id()? ^ file.id()?.rotate_left(16),
         })
     }
 
@@ -120,4 +140,11 @@ impl Marker {
     fn path(self, dir: &Path) -> PathBuf {
         dir.join(self.name())
     }
+}
+
+fn create_file(disk: &dyn Disk, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+    let file = disk.create(path)?;
+    file.write_at(TEXT.as_bytes(), 0)?;
+    file.sync_data()?;
+    Ok(file)
 }

@@ -132,17 +132,21 @@ impl Shared {
         Ok(())
     }
 
-    /// Waits for requests and moves all of them to `requests`. Adds the pending commit position, if
-    /// any, to `records`. Returns `false` if the log is closing.
-    pub(super) fn take(&self, requests: &mut Vec<Request>, records: &mut Vec<Record>) -> bool {
+    /// Waits until there are requests or the log is closing. Returns `false` at `deadline`.
+    pub(super) fn wait_for_work(&self, deadline: Instant) -> bool {
         let mut state = self.state.lock();
-        while state.queue.is_empty() && !state.closing {
-            self.work.wait(&mut state);
-        }
-        self.take_from(&mut state, requests, records)
+        let is_idle = |state: &mut State| state.queue.is_empty() && !state.closing;
+        self.work.wait_while_until(&mut state, is_idle, deadline);
+        !is_idle(&mut state)
     }
 
-    /// Like [`Self::take`], but does not wait. Returns whether there were requests.
+    /// Moves all requests to `requests`, and adds the pending commit position, if any, to
+    /// `records`. Returns `false` if the log is closing.
+    pub(super) fn take(&self, requests: &mut Vec<Request>, records: &mut Vec<Record>) -> bool {
+        self.take_from(&mut self.state.lock(), requests, records)
+    }
+
+    /// Like [`Self::take`], but starts no batch without requests. Returns whether there were any.
     pub(super) fn try_take(&self, requests: &mut Vec<Request>, records: &mut Vec<Record>) -> bool {
         let mut state = self.state.lock();
         if !state.queue.is_empty() {

@@ -128,7 +128,7 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}.wal"))
 }
 
-/// The path of a file that will become a segment.
+/// The path of a file that will become a segment or the marker.
 pub(super) fn unfinished(dir: &Path, stem: &str) -> PathBuf {
     dir.join(format!("{stem}{UNFINISHED}"))
 }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -18,6 +19,7 @@ use super::record::{self, FOOT_BYTES, Frame, HEAD_BYTES, INDEX_BYTES, Record};
 use super::recover::Replay;
 use super::segment::{self, Header, Segment};
 use super::view::Location;
+use crate::clock;
 use crate::invariant::{InvariantError, ensure};
 use crate::planted::{self, Plant};
 use crate::storage::disk::{self, Disk};
@@ -82,6 +84,9 @@ struct ActiveSegment {
 /// segment to replace it. A log with few writes remains shorter, and avoids the cost of
 /// preallocation.
 const PREALLOCATE_AFTER_BYTES: u64 = 256 << 10;
+
+/// How often the writer checks that the marker file exists.
+const MARKER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Writer {
     /// Creates a writer that continues the replayed log.
@@ -169,14 +174,30 @@ impl Writer {
         let _guard = PanicGuard(shared);
         self.write_batch(shared);
         let mut requests = Vec::new();
-        loop {
-            let is_open = shared.take(&mut requests, &mut self.records);
-            self.process(shared, &mut requests, is_open);
-            if !is_open {
-                break;
+        let mut is_open = true;
+        let mut check_at = clock::instant() + MARKER_CHECK_INTERVAL;
+        while is_open {
+            if shared.wait_for_work(check_at) {
+                is_open = shared.take(&mut requests, &mut self.records);
+                self.process(shared, &mut requests, is_open);
+            }
+            if !is_open || clock::instant() >= check_at {
+                self.repair_marker(shared);
+                check_at = clock::instant() + MARKER_CHECK_INTERVAL;
             }
         }
         self.maintainer.stop();
+    }
+
+    /// Recreates the marker file if it has been deleted, because the log could not be opened again
+    /// without it. A failure is not fatal: no write depends on the marker until the next rollover.
+    fn repair_marker(&mut self, shared: &Shared) {
+        if let Some(current) = &self.current
+            && shared.poison.check().is_ok()
+            && let Err(error) = self.marker.record(&*self.disk, &self.dir, &current.segment)
+        {
+            tracing::warn!(dir = ?self.dir, %error, "cannot recreate the WAL's marker file");
+        }
     }
 
     /// Dequeues the requests for the next [`Self::write_batch`]. Returns whether there are any.

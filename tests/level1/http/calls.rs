@@ -339,6 +339,15 @@ async fn invalid_changes_of_the_members_are_rejected() {
     let without_scheme = r#"{"id":2,"api":"node-2:1","peer":"node-2:2"}"#;
     let wrong = node.post("/v1/cluster/nodes", without_scheme).await;
     assert_eq!(wrong.problem(422, "invalid")["field"], "api");
+
+    // Regression test: a long address overflowed the header of the next snapshot on every node.
+    for long in [format!("{}:1", "a".repeat(254)), format!("a:{:0254}", 1)] {
+        for (field, api, peer) in [("api", &*long, "a:2"), ("peer", "a:1", &*long)] {
+            let body = format!(r#"{{"id":2,"api":"http://{api}","peer":"{peer}"}}"#);
+            let wrong = node.post("/v1/cluster/nodes", &body).await;
+            assert_eq!(wrong.problem(422, "invalid")["field"], field);
+        }
+    }
     node.stop().await;
 }
 

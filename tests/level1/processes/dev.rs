@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use jepsen_lite::{Api, wait_for};
+use jepsen_lite::{Api, isolated_command, wait_for};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
 
@@ -150,7 +150,15 @@ async fn nodes_stop_without_a_leadership_transfer_and_keep_their_locks() {
         // shutdown.
         assert!(!log.contains("leadership"), "{log}");
     }
-    let dev = Dev::start(base, &arguments);
+
+    // The cluster also starts from a copy of its directory.
+    let copy = tempfile::tempdir().unwrap();
+    let mut cp = isolated_command("cp");
+    cp.arg("-a")
+        .arg(directory.path().join("."))
+        .arg(copy.path());
+    assert!(cp.status().unwrap().success());
+    let dev = Dev::start(base, &["--data-dir", copy.path().to_str().unwrap()]);
     assert_eq!(holder_fence(&dev.api(0)).await, Some(fence));
     assert_eq!(dev.end(Signal::TERM).await, Some(0));
 }

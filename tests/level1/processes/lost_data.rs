@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use jepsen_lite::{Cluster, isolated_command, wait_for};
 
 use crate::support::calls::Caller;
-use crate::support::{lockring_command, three_nodes};
+use crate::support::{lockring_command, one_node, three_nodes};
 
 /// Starts a node that must reject its data directory, and returns its log.
 async fn rejected(cluster: &mut Cluster, id: u64) -> String {
@@ -35,6 +35,33 @@ async fn node_without_its_log_does_not_start() {
     fs::rename(cluster.dir().join("unmounted"), &wal).unwrap();
     cluster.restart(3).unwrap();
     cluster.wait_ready(3).await.unwrap();
+}
+
+/// Regression test: all nodes stopped at their next rollover, and did not start again.
+#[tokio::test]
+async fn running_node_recreates_its_deleted_marker() {
+    let mut cluster = one_node().await;
+    let wal = cluster.data_dir(1).join("wal");
+    let marker = async || {
+        let mut files = fs::read_dir(&wal).unwrap().map(Result::unwrap);
+        files.find(|file| file.file_name().to_string_lossy().starts_with("newest-"))
+    };
+    fs::remove_file(marker().await.unwrap().path()).unwrap();
+    let recreated = wait_for("a new marker", Duration::from_secs(60), marker).await;
+    recreated.unwrap();
+
+    cluster.kill(1).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.wait_ready(1).await.unwrap();
+}
+
+#[tokio::test]
+async fn node_recreates_its_deleted_identity_file_before_it_stops() {
+    let mut cluster = one_node().await;
+    fs::remove_file(cluster.data_dir(1).join("identity")).unwrap();
+    cluster.terminate(1).await.unwrap();
+    cluster.restart(1).unwrap();
+    cluster.wait_ready(1).await.unwrap();
 }
 
 #[tokio::test]

@@ -121,6 +121,21 @@ async fn fourth_node_joins_and_another_leaves() {
         .await
         .unwrap();
     caller.release(&held).await;
+
+    // Regression test: the command believed the removed node, which may still list itself.
+    let removed = cluster.api(leaving);
+    let endpoints = [removed.url(), at_leader.url()].join(",");
+    let add = async || {
+        let mut add = lockring_command();
+        add.args(["cluster", "add", &leaving.to_string(), removed.url()])
+            .args([cluster.peer(leaving), "--endpoints", &endpoints]);
+        let output = add.output().unwrap();
+        // Code 5 means that an election is in progress.
+        (output.status.code() != Some(5)).then_some(output)
+    };
+    let added = wait_for("a result", Duration::from_secs(60), add).await;
+    let added = added.unwrap();
+    assert!(added.status.success(), "{added:?}");
 }
 
 /// Adds a node to the cluster.

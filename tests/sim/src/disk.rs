@@ -187,8 +187,8 @@ impl DiskFile for NodeFile {
         self.file.id()
     }
 
-    fn origin(&self) -> io::Result<u64> {
-        self.file.origin()
+    fn modified_s(&self) -> io::Result<u64> {
+        self.file.modified_s()
     }
 
     fn sync_data(&self) -> io::Result<()> {

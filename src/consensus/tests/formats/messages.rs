@@ -281,7 +281,7 @@ const LIMITS: [Limit; 17] = [
     Limit::TokenStoredBytes(1 << 20),
 ];
 
-const CALLS: [u8; 14] = [
+const CALLS: [u8; 15] = [
     wire::VOTE,
     wire::PRE_VOTE,
     wire::HEARTBEAT,
@@ -296,6 +296,7 @@ const CALLS: [u8; 14] = [
     wire::INIT,
     wire::IS_NEW,
     wire::OTHER,
+    wire::LEAVE,
 ];
 
 fn change_errors() -> [MembershipError; 4] {

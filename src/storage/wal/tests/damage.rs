@@ -146,6 +146,39 @@ fn marker_from_an_earlier_copy_does_not_hide_a_loss() {
 }
 
 #[test]
+fn marker_that_is_deleted_while_the_log_is_open_is_recreated() {
+    let at_rollover = |wal: &Wal| append(wal, 17..40).unwrap();
+    for repair in [at_rollover, Wal::close] {
+        let (disk, _) = written(SHORT_SEGMENT);
+        let (wal, _) = open(&disk, SHORT_SEGMENT).unwrap();
+        let dir = Path::new(DIR);
+        let marker = dir.join(disk.list(dir).unwrap().pop().unwrap());
+        assert!(length(&disk, &marker) > 0, "scripts delete empty files");
+        disk.remove(&marker).unwrap();
+        disk.sync_dir(dir).unwrap();
+
+        repair(&wal);
+        open(&disk.crash(Tear::Nothing), SHORT_SEGMENT).unwrap();
+    }
+}
+
+#[test]
+fn recreated_marker_does_not_hide_the_loss_of_a_segment() {
+    let (disk, _) = written(SHORT_SEGMENT);
+    let (wal, _) = open(&disk, SHORT_SEGMENT).unwrap();
+    let dir = Path::new(DIR);
+    // Delete the last segment and the marker, which sorts after it.
+    for name in disk.list(dir).unwrap().iter().rev().take(2) {
+        disk.remove(&dir.join(name)).unwrap();
+    }
+    wal.close();
+
+    let opened = open(&disk, SHORT_SEGMENT);
+    let is_reported = matches!(opened, Err(WalError::MissingSegment { .. }));
+    assert!(is_reported, "{opened:?}");
+}
+
+#[test]
 fn newest_segment_from_a_backup_is_refused_until_it_is_adopted() {
     let (disk, _) = written(1 << 20);
     let segment = &files(&disk)[0];
