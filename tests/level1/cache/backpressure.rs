@@ -56,7 +56,7 @@ async fn stalled_clients_are_disconnected_and_no_other_command_fails() {
     let unread = packed("MGET", &["large"; 3]);
     let open = [&b"MULTI\r\n"[..], &packed("SET", ("other", &large))].concat();
     let mut stalled = Vec::new();
-    for request in [[&open; 5], [&unread; 5]].concat() {
+    for request in [&[&open; 10][..], &[&unread; 5]].concat() {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(request).await.unwrap();
         stream.read_u8().await.unwrap();
