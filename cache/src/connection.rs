@@ -405,7 +405,11 @@ impl Connection<'_> {
         tokio::select! {
             biased;
             Some(()) = auth_timeout => self.state = ClientState::Gone,
-            sent = self.sender.send(&mut self.queue.output), if has_output => self.record_io(sent),
+            sent = self.sender.send(&mut self.queue.output), if has_output => {
+                self.record_io(sent);
+                // Return the freed memory before the next step can fill it with more replies.
+                self.settle(pause);
+            }
             read = read, if should_read => match read {
                 Ok(0) => self.state = ClientState::HalfClosed,
                 read => self.record_io(read.map(drop)),

@@ -200,21 +200,23 @@ async fn compete(seed: u64) {
 }
 
 /// Regression test: the keys of the `MGET` kept the overdraft in use until the last value was sent.
-async fn write_during_a_long_mget(place: Place) {
+async fn write_during_a_long_mget(place: Place, values: usize) {
     start(CLASSES).await;
     let once = async |request, reply_bytes| {
         let mut stream = connect_in_memory("a").unwrap();
         send(&mut stream, request).await?;
         receive(&mut stream, reply_bytes).await
     };
-    let key = key_with_prefix(place, &"k".repeat(10 * KB));
-    let store = command(&[b"SET", &key, &vec![0; 150 * KB]]);
+    let key = key_with_prefix(place, &"k".repeat(3_000 * KB / values));
+    let size = 45_000 * KB / values;
+    let store = command(&[b"SET", &key, &vec![0; size]]);
     once(&store, "+OK\r\n".len()).await.unwrap();
 
     // Both requests are larger than any class of the pool. The reply takes more than 20 s.
-    let mget = command(&[&[&b"MGET"[..]][..], &[&key[..]; 300]].concat());
+    let mget = command(&[&[&b"MGET"[..]][..], &vec![&key[..]; values]].concat());
     let large_write = set(Place::Local, 3_000 * KB);
-    let reader = once(&mget, "*300\r\n".len() + 300 * bulk_bytes(150 * KB));
+    let reply_bytes = format!("*{values}\r\n").len() + values * bulk_bytes(size);
+    let reader = once(&mget, reply_bytes);
     let writer = async {
         sleep(Duration::from_secs(3)).await;
         once(&large_write, "+OK\r\n".len()).await
@@ -226,12 +228,18 @@ async fn write_during_a_long_mget(place: Place) {
 
 #[tokio::test(start_paused = true)]
 async fn long_local_mget_does_not_keep_the_overdraft() {
-    write_during_a_long_mget(Place::Local).await;
+    write_during_a_long_mget(Place::Local, 300).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn long_forwarded_mget_does_not_keep_the_overdraft() {
-    write_during_a_long_mget(Place::Forwarded).await;
+    write_during_a_long_mget(Place::Forwarded, 300).await;
+}
+
+/// Regression test: each write made room for more small values, so the output never drained.
+#[tokio::test(start_paused = true)]
+async fn mget_of_small_values_does_not_keep_the_overdraft() {
+    write_during_a_long_mget(Place::Local, 30_000).await;
 }
 
 /// Regression test: the node took the pauses of a slow reader for a pipeline that is sent before
