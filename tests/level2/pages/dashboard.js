@@ -129,7 +129,9 @@ const checkTop = async (page) => {
 const checkSessions = async (page) => {
   await page.getByRole("link", { name: "Sessions" }).click();
   const row = (owner) => page.locator("#sessions tr", { hasText: owner });
-  await row("report-12").getByRole("link", { name: "billing/close-month" }).waitFor();
+  // Match exactly, because the text of the next cell can turn "report-1" into "report-12".
+  const lastWaiter = row("report-12").filter({ has: page.getByText("report-12", { exact: true }) });
+  await lastWaiter.getByRole("link", { name: "billing/close-month" }).waitFor();
   await checkLayout(page, "sessions");
   await row("deploy-8").getByRole("link", { name: "billing/close-month" }).click();
   const dialog = page.getByRole("dialog", { name: "billing/close-month" });
