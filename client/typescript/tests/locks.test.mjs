@@ -186,7 +186,8 @@ describe("client", { concurrency: true }, () => {
       keys.push(headers["idempotency-key"]);
       return (faults.shift() ?? forward)(forward);
     });
-    const lock = await new Client(node).lock("repeated", { ttlMs: LONG_MS });
+    // A request that waits could learn of its grant from a renewal, before the last fault.
+    const lock = await new Client(node).lock("repeated", { ttlMs: LONG_MS, waitMs: 0 });
     assert.deepEqual(faults, []);
     assert.equal(new Set(keys.slice(0, 4)).size, 1);
     assert.notEqual(keys[4], keys[0]);
