@@ -9,7 +9,7 @@
 //! The peer replies with its own nonce. Each side then [proves](Peers::proof) that it knows the
 //! password. The proof also covers the identity of the called node, because a different process may
 //! now be listening at that node's address. After the handshake, both sides send frames: a `u32`
-//! length, followed by a postcard-encoded [`RequestFrame`] or [`ResponseFrame`].
+//! length, followed by a [`RequestFrame`] or a [`ResponseFrame`] in the encoding of [`codec`].
 //!
 //! # Failure detection
 //!
@@ -39,6 +39,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::SinkExt;
 use hmac::{Hmac, KeyInit, Mac};
 use lockring_client::wire::RingMember;
+use lockring_core::codec;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -59,8 +60,9 @@ use crate::tls::{self, Stream, Tls};
 
 /// The name under which cache nodes publish their address on the ring.
 pub(crate) const ADDRESS_NAME: &str = "redis";
-/// The version of this protocol.
-pub(crate) const VERSION: &str = "10";
+/// The version of this protocol. Nodes with different versions refuse each other. Cache nodes have
+/// no feature level, so a version that sends a new field or variant must increase this number.
+pub(crate) const VERSION: &str = "11";
 /// Maximum size of a frame. It fits a client's largest request or transaction, plus a window of
 /// other operations.
 const FRAME_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
@@ -508,16 +510,14 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     pub(crate) fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
         self.codec
             .decode(&mut self.input)?
-            .map(|frame| postcard::from_bytes(&frame))
+            .map(|frame| codec::decode(&frame))
             .transpose()
             .map_err(io::Error::other)
     }
 }
 
 pub(crate) fn encode(body: &impl Serialize) -> Bytes {
-    postcard::to_allocvec(body)
-        .expect("requests and responses can be written")
-        .into()
+    codec::encode(body).into()
 }
 
 /// Connects to `peer`, and retries after a timeout as long as new requests keep arriving.

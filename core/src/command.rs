@@ -27,6 +27,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::event::LeaseEnd;
 use crate::fence::Fence;
 use crate::limits;
@@ -62,7 +63,7 @@ pub use set_value::SetValue;
 pub struct Entry {
     /// The leader's time and term.
     pub stamp: Stamp,
-    /// The minimum feature level that the cluster uses, starting with this entry.
+    /// The minimum [feature level](crate::level) that the cluster uses, starting with this entry.
     pub level: u8,
     /// The number of outcomes to retain for deduplicating retries, starting with this entry.
     ///
@@ -168,8 +169,8 @@ impl Entry {
 /// The interface that each kind of operation implements. The methods have no default
 /// implementations, so that a new operation cannot omit one by accident.
 pub(crate) trait Operation {
-    /// Returns who may send the operation, what it operates on, what it costs, and how its retries
-    /// are recognized.
+    /// Returns who may send the operation, what it operates on, what it costs, which feature level
+    /// it needs, and how its retries are recognized.
     fn rules(&self) -> Rules<'_>;
 
     /// Executes the operation.
@@ -202,11 +203,11 @@ impl Op {
     /// Returns the encoded size of the operation in the log, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
-        postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default())
-            .expect("counting bytes cannot fail")
+        codec::encode(self).len()
     }
 
-    /// The sender, target, cost and priority of the operation, and how it is deduplicated.
+    /// The sender, target, cost, priority and feature level of the operation, and how it is
+    /// deduplicated.
     #[must_use]
     pub fn rules(&self) -> Rules<'_> {
         self.kind().rules()

@@ -44,12 +44,3 @@ impl Digest {
         mixed ^ (mixed >> 31)
     }
 }
-
-/// Lets [`postcard::to_extend`] serialize a value directly into the digest.
-impl Extend<u8> for Digest {
-    fn extend<T: IntoIterator<Item = u8>>(&mut self, bytes: T) {
-        for byte in bytes {
-            self.write(&[byte]);
-        }
-    }
-}

@@ -10,20 +10,32 @@
 //! After the switch, the older version can neither join the cluster nor read the cluster's data.
 //!
 //! Rules for a new level:
-//! - Existing layouts do not change. Add variants to the end of an enum, or a new kind of message.
-//! - Continue to read the state of the previous level, and write the state in that form while
-//!   [`crate::Machine::level`] is lower than the new level.
+//! - Only append fields to structs and variants to enums, as [`crate::codec`] describes.
+//! - An operation states the level that it needs in [`crate::Rules::level`]. State, outcomes and
+//!   events that only such an operation can produce need no further check.
+//! - Any other code must compare [`crate::Machine::level`] with the new level before it uses a new
+//!   field or message, or decides differently. This includes the messages of the consensus module.
+//!
+//! The levels are:
+//!
+//! | Level | Additions |
+//! |---|---|
+//! | 0 | None |
 
 use crate::planted::{self, Plant};
 
-/// Returns the highest feature level that this version supports.
+/// The feature level of this version.
+pub const CURRENT: u8 = 0;
+
+/// Returns the highest feature level that this node supports. This is [`CURRENT`], except in
+/// upgrade tests, which simulate other versions.
 #[must_use]
 pub fn latest() -> u8 {
-    const LEVEL: u8 = 0;
-    // Upgrade tests use this switch to simulate the next version.
-    if planted::is(Plant::NextLevel) {
-        LEVEL + 1
+    if planted::is(Plant::FirstLevel) {
+        0
+    } else if planted::is(Plant::NextLevel) {
+        CURRENT + 1
     } else {
-        LEVEL
+        CURRENT
     }
 }

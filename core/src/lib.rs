@@ -115,7 +115,8 @@
 //!
 //! The modules are layered. A module does not depend on the layers that follow it in this list:
 //!
-//! 1. `name`, `time`, `fence`, `mode` and [`limits`]: basic types and constants.
+//! 1. `name`, `time`, `fence`, `mode`, [`limits`] and [`codec`]: basic types, constants, and the
+//!    binary encoding.
 //! 2. `outcome`, `event`, `view` and `violation`: the output of the state machine.
 //! 3. `session`, `lock`, `dedup`, `ring`, `deadlines` and `usage`: the tables. Most tables are
 //!    built on the copy-on-write map in `paged`.
@@ -135,6 +136,7 @@ extern crate std;
 
 mod apply;
 mod audit;
+pub mod codec;
 mod command;
 mod deadlines;
 mod dedup;

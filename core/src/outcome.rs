@@ -8,8 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde::ser::SerializeStruct;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::fence::Fence;
 use crate::limits;
@@ -129,7 +128,7 @@ pub struct GrantedAll {
 }
 
 /// A lease that a session holds.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Lease))]
 pub struct LeaseRow {
     /// Lock name.
@@ -138,26 +137,10 @@ pub struct LeaseRow {
     pub mode: Mode,
     /// Index of the lease's permit, starting at 0. Only set if the lease holds exactly one permit
     /// of a semaphore.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<u32>,
     /// Fencing token of the lease.
     pub fence: Fence,
-}
-
-/// Omits a missing index in JSON, like the other types of the HTTP API. `skip_serializing_if` would
-/// also omit the field in binary formats, which would make the data impossible to decode.
-impl Serialize for LeaseRow {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let omits_index = self.index.is_none() && to.is_human_readable();
-        let mut row = to.serialize_struct("LeaseRow", if omits_index { 3 } else { 4 })?;
-        row.serialize_field("lock", &self.lock)?;
-        row.serialize_field("mode", &self.mode)?;
-        if !omits_index {
-            row.serialize_field("index", &self.index)?;
-        }
-        row.serialize_field("fence", &self.fence)?;
-        row.end()
-    }
 }
 
 /// A request in a lock's queue, as it is reported to the caller.

@@ -59,11 +59,13 @@ pub enum Plant {
     PanicInApply,
     /// Not a bug: the node behaves like the next version of lockring, with a higher feature level.
     NextLevel,
+    /// Not a bug: the node behaves like the first version of lockring, and supports only level 0.
+    FirstLevel,
 }
 
 impl Plant {
     /// All injectable bugs.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -83,6 +85,7 @@ impl Plant {
         Self::LateCacheWrite,
         Self::PanicInApply,
         Self::NextLevel,
+        Self::FirstLevel,
     ];
 
     /// Returns the name that activates this bug in the `LOCKRING_PLANT` environment variable.
@@ -108,6 +111,7 @@ impl Plant {
             Self::LateCacheWrite => "late-cache-write",
             Self::PanicInApply => "panic-in-apply",
             Self::NextLevel => "next-level",
+            Self::FirstLevel => "first-level",
         }
     }
 }

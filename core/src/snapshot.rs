@@ -5,8 +5,8 @@
 //! entries. The format is:
 //!
 //! ```text
-//! "lockring" · version: u16, little-endian
-//! header:    level, revision, clock, last stamp, outages, highest fencing token,
+//! "lockring" · version: u16, little-endian · feature level: u8
+//! header:    revision, clock, last stamp, outages, highest fencing token,
 //!            highest epoch of any deleted ring, highest revision of any evicted outcome,
 //!            number of rows in each table
 //! waiting:   request ID, digest, ticket                         ordered by request ID
@@ -17,9 +17,10 @@
 //! rings:     name, epoch, members, run-length encoded slots     ordered by name
 //! ```
 //! Only the main fields of each row are shown. Everything after the version is encoded with
-//! postcard. Deadlines and indexes are not stored, but are rebuilt from the rows when a snapshot is
-//! loaded. The bytes depend only on the state and not on the page boundaries, so replicas that have
-//! applied the same entries produce the same bytes and the same digest (invariant I9 in `lib.rs`).
+//! [`codec`]. Deadlines and indexes are not stored, but are rebuilt from the rows when a snapshot
+//! is loaded. The bytes depend only on the state and not on the page boundaries, so replicas that
+//! have applied the same entries produce the same bytes and the same digest (invariant I9 in
+//! `lib.rs`).
 //!
 //! The format has no checksum, because the storage layer adds one. The decoder accepts arbitrary
 //! bytes, and returns either an error or a state machine that passes the audit.
@@ -32,6 +33,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::audit_rows;
+use crate::codec;
 use crate::dedup::{DedupTable, Record, RecordLog, WaitingRows};
 use crate::digest::Digest;
 use crate::fence::FenceCounter;
@@ -48,7 +50,7 @@ use crate::time::{ClusterTime, Outage, Stamp};
 /// The first bytes of a snapshot.
 const MAGIC: &[u8; 8] = b"lockring";
 /// The version of the format.
-const VERSION: u16 = 6;
+const VERSION: u16 = 7;
 /// An extra row that the simulated next version appends to snapshots in upgrade tests. See
 /// [`level::latest`].
 const NEXT_LEVEL_ROW: u64 = 0x6e65_7874;
@@ -59,6 +61,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// encoded.
 #[derive(Clone, Debug)]
 pub struct FrozenState {
+    level: u8,
     header: Header,
     waiting: WaitingRows,
     outcomes: RecordLog,
@@ -71,7 +74,6 @@ pub struct FrozenState {
 /// The snapshot header. See the module documentation for the format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Header {
-    level: u8,
     revision: u64,
     clock: ClusterTime,
     stamp: Stamp,
@@ -116,8 +118,8 @@ impl Machine {
         }
 
         FrozenState {
+            level: self.level,
             header: Header {
-                level: self.level,
                 revision: self.revision,
                 clock: self.clock,
                 stamp: self.stamp,
@@ -166,6 +168,7 @@ impl FrozenState {
         };
         writer.extend_from(MAGIC);
         writer.extend_from(&VERSION.to_le_bytes());
+        writer.write(&self.level);
         writer.write(&self.header);
 
         for row in self.waiting.iter() {
@@ -186,7 +189,7 @@ impl FrozenState {
         for ring in self.rings.values() {
             writer.write(&**ring);
         }
-        if planted::is(Plant::NextLevel) && self.header.level > 0 {
+        if self.level > level::CURRENT {
             writer.write(&NEXT_LEVEL_ROW);
         }
 
@@ -213,30 +216,28 @@ struct ChunkWriter<'a> {
 }
 
 impl ChunkWriter<'_> {
-    fn write<T: Serialize>(&mut self, row: &T) {
-        postcard::to_extend(row, self).expect("every row of the machine can be written");
+    fn write(&mut self, row: &impl Serialize) {
+        codec::append(&mut self.bytes, row);
+        self.send_full_chunks();
     }
 
     fn extend_from(&mut self, bytes: &[u8]) {
-        let mut writer = self;
-        writer.extend(bytes.iter().copied());
+        self.bytes.extend_from_slice(bytes);
+        self.send_full_chunks();
+    }
+
+    fn send_full_chunks(&mut self) {
+        let full = self.bytes.len() - self.bytes.len() % CHUNK_BYTES;
+        self.bytes[..full]
+            .chunks(CHUNK_BYTES)
+            .for_each(&mut self.sink);
+        self.bytes.drain(..full);
     }
 
     fn flush(&mut self) {
         if !self.bytes.is_empty() {
             (self.sink)(&self.bytes);
             self.bytes.clear();
-        }
-    }
-}
-
-/// Implemented for a reference, because [`postcard::to_extend`] takes its target by value.
-impl Extend<u8> for &mut ChunkWriter<'_> {
-    fn extend<T: IntoIterator<Item = u8>>(&mut self, bytes: T) {
-        self.bytes.extend(bytes);
-        while self.bytes.len() >= CHUNK_BYTES {
-            (self.sink)(&self.bytes[..CHUNK_BYTES]);
-            self.bytes.drain(..CHUNK_BYTES);
         }
     }
 }
@@ -249,7 +250,7 @@ struct Decoder<'a> {
 impl<'a> Decoder<'a> {
     fn next<T: Deserialize<'a>>(&mut self) -> Result<T, SnapshotError> {
         let (row, rest) =
-            postcard::take_from_bytes(self.bytes).map_err(|_| error("a row cannot be decoded"))?;
+            codec::decode_prefix(self.bytes).map_err(|_| error("a row cannot be decoded"))?;
         self.bytes = rest;
         Ok(row)
     }
@@ -328,17 +329,21 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         .ok_or(error("unsupported snapshot version"))?;
 
     let mut decoder = Decoder { bytes };
-    let header: Header = decoder.next()?;
-    if header.level > level::latest() {
-        return Err(error("the snapshot is from a newer version of lockring"));
+    // Check the level first, because a newer version may have added fields to the header.
+    let level: u8 = decoder.next()?;
+    if level > level::latest() {
+        return Err(error(
+            "the snapshot is from a newer version of lockring; install a newer version",
+        ));
     }
 
+    let header: Header = decoder.next()?;
     let dedup = decoder.dedup(&header)?;
     let ended: session::EndedRows = decoder.table(header.ended)?;
     let sessions = decoder.table(header.sessions)?;
     let locks = decoder.table(header.locks)?;
     let rings = decoder.rings(header.rings)?;
-    if planted::is(Plant::NextLevel) && header.level > 0 {
+    if level > level::CURRENT {
         let row = decoder.next::<u64>();
         if row != Ok(NEXT_LEVEL_ROW) {
             return Err(error("the row of the next version is missing"));
@@ -359,7 +364,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     }
 
     let mut machine = Machine {
-        level: header.level,
+        level,
         revision: header.revision,
         clock: header.clock,
         stamp: header.stamp,

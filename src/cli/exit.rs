@@ -100,6 +100,7 @@ fn code_of_call(error: &Error) -> u8 {
             | ErrorCode::LeaseEnded
             | ErrorCode::StaleRequest
             | ErrorCode::NotFound
+            | ErrorCode::UpgradeIncomplete
             | ErrorCode::Limit
             | ErrorCode::Unauthenticated
             | ErrorCode::Forbidden

@@ -165,6 +165,7 @@ impl Replica {
             reads_waiting: Notify::new(),
             change_permit: Semaphore::new(1),
             transfer_permit: Semaphore::new(1),
+            oldest_member: tokio::sync::Mutex::default(),
             backup_permit: Arc::new(Semaphore::new(1)),
             proposals: TaskTracker::new(),
             removal_announced: Notify::new(),

@@ -45,7 +45,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use lockring_core::{Entry, Machine, NodeId, Reply};
+use lockring_core::{Entry, Machine, NodeId, Reply, codec};
 use openraft::impls::{TokioRuntime, leader_id_std};
 use openraft_rt::deterministic_rng::DeterministicRng;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -190,13 +190,12 @@ struct Body {
 
 impl EncodedEntry {
     pub(super) fn new(entry: Entry) -> Self {
-        let bytes = postcard::to_allocvec(&entry)
-            .expect("encoding these types into a growing buffer cannot fail");
+        let bytes = codec::encode(&entry);
         Self(Arc::new(Body { entry, bytes }))
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
-        let entry = postcard::from_bytes(bytes)?;
+    fn decode(bytes: &[u8]) -> Result<Self, codec::Error> {
+        let entry = codec::decode(bytes)?;
         let bytes = bytes.to_vec();
         Ok(Self(Arc::new(Body { entry, bytes })))
     }
@@ -295,8 +294,8 @@ mod tests {
             ..Entry::tick(0, ClusterTime(0), 0)
         };
         let proposal = EncodedEntry::new(entry);
-        let bytes = postcard::to_allocvec(&proposal).unwrap();
-        let back: EncodedEntry = postcard::from_bytes(&bytes).unwrap();
+        let bytes = codec::encode(&proposal);
+        let back: EncodedEntry = codec::decode(&bytes).unwrap();
         assert_eq!(back, proposal);
         assert_eq!(back.entry(), proposal.entry());
     }

@@ -21,6 +21,7 @@ use super::leadership::Leadership;
 use super::log::applier::{AppliedState, Raft};
 use super::log::snapshot::SnapshotStore;
 use super::log::store::LogStore;
+use super::members::level::OldestMember;
 use super::net::health::PeerState;
 use super::net::links::{Links, RequestHandler};
 use super::raft::Member;
@@ -73,6 +74,8 @@ pub(super) struct ReplicaInner {
     pub(super) change_permit: Semaphore,
     /// Held while a requested leadership transfer is running or waiting for `change_permit`.
     pub(super) transfer_permit: Semaphore,
+    /// The result of the last check of the members' feature levels, and its time; see `level.rs`.
+    pub(super) oldest_member: tokio::sync::Mutex<Option<(Instant, OldestMember)>>,
     /// Held while a backup is being sent.
     pub(super) backup_permit: Arc<Semaphore>,
     /// The calls of [`Replica::propose`] that are in progress. While the tracker is closed, new

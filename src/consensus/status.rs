@@ -95,6 +95,18 @@ pub enum ProposeError {
     /// This replica has failed or was shut down.
     #[error("this node has stopped")]
     Stopped,
+    /// The command needs a higher feature level than the cluster uses, and had no effect.
+    #[error(
+        "this request needs a feature that the cluster enables only when all of its nodes support \
+         it, and node {node} {}; finish the upgrade, then try again",
+        if *is_reachable { "runs an older version of lockring" } else { "is unreachable" }
+    )]
+    UpgradeIncomplete {
+        /// A member that keeps the cluster at its level.
+        node: NodeId,
+        /// Whether that member has reported its level.
+        is_reachable: bool,
+    },
 }
 
 /// The events of one applied entry, for subscribers.

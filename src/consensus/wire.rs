@@ -1,10 +1,12 @@
 //! The messages between nodes: the kinds of RPCs (*calls*) and streams, and their bodies.
 //!
-//! A body is a version byte followed by a postcard encoding. Nodes may run different versions
-//! during an upgrade, so a body with an unknown version is rejected with an error.
+//! A body is a version byte followed by a value in the encoding of [`codec`]. A node rejects a body
+//! with an unknown version, field or variant. Nodes may run different versions during an upgrade,
+//! so a sender may use an addition only at the [feature level](lockring_core::level) that has
+//! introduced it.
 
 use bytes::Bytes;
-use lockring_core::{ClusterTime, NodeId};
+use lockring_core::{ClusterTime, NodeId, codec};
 use serde::{Deserialize, Serialize};
 
 use super::raft::LogId;
@@ -57,7 +59,7 @@ pub(super) const APPEND: u8 = 1;
 pub(super) const SNAPSHOT: u8 = 2;
 
 /// The format version, which is the first byte of every body.
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 
 /// The response to a ping: the status of the responding node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,20 +127,16 @@ pub(crate) enum DecodeError {
     #[error("the message has format version {0}, but this node expects {VERSION}")]
     WrongVersion(u8),
     #[error(transparent)]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] codec::Error),
 }
 
 pub(super) fn encode(content: &impl Serialize) -> Bytes {
-    let mut bytes = Vec::with_capacity(64);
-    bytes.push(VERSION);
-    let bytes = postcard::to_extend(content, bytes)
-        .expect("these types can always be serialized into a growing buffer");
-    bytes.into()
+    codec::encode(&(VERSION, content)).into()
 }
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
     match bytes.split_first() {
-        Some((&VERSION, body)) => postcard::from_bytes(body).map_err(DecodeError::Malformed),
+        Some((&VERSION, body)) => codec::decode(body).map_err(DecodeError::Malformed),
         Some((version, _)) => Err(DecodeError::WrongVersion(*version)),
         None => Err(DecodeError::Empty),
     }

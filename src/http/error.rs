@@ -208,6 +208,9 @@ fn from_service_error(error: ServiceError, service: &Service) -> ErrorResponse {
         ServiceError::IndeterminateChange { .. } => {
             ErrorResponse::new(ErrorCode::Indeterminate, error.to_string())
         }
+        ServiceError::UpgradeIncomplete { why } => {
+            ErrorResponse::new(ErrorCode::UpgradeIncomplete, why)
+        }
         ServiceError::Invalid {
             field,
             value,

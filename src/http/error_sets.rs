@@ -33,6 +33,7 @@ errors! {
     SessionReadErrors: SessionGone Unready;
     LeaseReadErrors: FenceStale Unready;
     WriteErrors: Unready Indeterminate;
+    OperatorErrors: UpgradeIncomplete Unready Indeterminate;
     SessionWriteErrors: SessionGone Unready Indeterminate;
     CloseErrors: SessionGone NotFound Unready Indeterminate;
     AcquireErrors: Held ModeConflict Delayed WaitTimeout LeaseEnded SessionGone Unready

@@ -103,7 +103,11 @@ impl Fields<'_> {
                 ApiError::invalid(&field, value, "given once")
             }
             ErrorKind::Unknown(known) => {
-                let detail = format!("unknown field `{}`", truncate(&field));
+                let detail = format!(
+                    "unknown field `{}`; if it belongs to a newer version of lockring, finish the \
+                     upgrade of all nodes first",
+                    truncate(&field)
+                );
                 invalid(&field, &value, one_of(known), detail).into()
             }
             // An invalid element of a list is reported with the name of the list. For example,

@@ -93,7 +93,7 @@ pub(super) async fn set_value(
     responses(
         (status = 200, body = wire::Revoking,
             description = "The holders were asked to release the lock."),
-        error_sets::WriteErrors
+        error_sets::OperatorErrors
     ),
 )]
 pub(super) async fn revoke(
@@ -138,7 +138,7 @@ pub(super) async fn revoke(
     params(RequestKey), request_body = wire::Break,
     responses(
         (status = 200, body = wire::Broken, description = "The leases were ended."),
-        error_sets::WriteErrors
+        error_sets::OperatorErrors
     ),
 )]
 pub(super) async fn break_lock(

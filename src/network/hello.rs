@@ -20,7 +20,9 @@
 //! needs only one valid proof. This allows the key to be rotated one node at a time.
 //!
 //! `format` is the protocol version. The handshake frames of all future versions must also start
-//! with `magic` and `format`, so that nodes can report a version mismatch.
+//! with `magic` and `format`, so that nodes can report a version mismatch. The handshake precedes
+//! the feature level, and therefore uses plain postcard instead of `lockring_core::codec`. A
+//! receiver ignores additional bytes at the end of a frame, but the types inside it cannot grow.
 //!
 //! Frames after the handshake are not authenticated. Without TLS, an attacker who can modify the
 //! traffic between nodes can inject frames.

@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use lockring_core::{NodeId, TokenId};
+use lockring_core::{NodeId, TokenId, codec};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -50,25 +50,24 @@ struct Address {
 impl Server {
     /// Handles a serialized [`PeerRequest`] from another node.
     pub(super) fn handle_peer_request(&self, request: &[u8]) -> Vec<u8> {
-        let response = match postcard::from_bytes(request) {
-            Ok(PeerRequest::Port) => postcard::to_allocvec(&Some(self.port)),
+        match codec::decode(request) {
+            Ok(PeerRequest::Port) => codec::encode(&Some(self.port)),
             Ok(PeerRequest::Script { token_id, digest }) => {
                 let script = self.scripts.get(token_id, digest.as_bytes());
-                postcard::to_allocvec(&script.map(|script| script.text.clone()))
+                codec::encode(&script.map(|script| script.text.clone()))
             }
-            Err(error) => Err(error),
-        };
-        response.unwrap_or_default()
+            Err(_) => Vec::new(),
+        }
     }
 
     /// Asks the other nodes for a script.
     pub(super) async fn fetch_script(&self, token_id: TokenId, digest: &[u8]) -> Option<Vec<u8>> {
         let digest = String::from_utf8_lossy(digest).into_owned();
         let request = PeerRequest::Script { token_id, digest };
-        let request = postcard::to_allocvec(&request).ok()?;
+        let request = codec::encode(&request);
         let mut responses = pin!(self.service.broadcast(&request));
         while let Some((_, response)) = responses.next().await {
-            if let Ok(Some(text)) = postcard::from_bytes(&response) {
+            if let Ok(Some(text)) = codec::decode(&response) {
                 return Some(text);
             }
         }
@@ -100,10 +99,10 @@ impl Server {
     }
 
     async fn fetch_ports(&self) {
-        let request = postcard::to_allocvec(&PeerRequest::Port).unwrap_or_default();
+        let request = codec::encode(&PeerRequest::Port);
         let mut responses = pin!(self.service.broadcast(&request));
         while let Some((id, response)) = responses.next().await {
-            if let Ok(Some(port)) = postcard::from_bytes(&response) {
+            if let Ok(Some(port)) = codec::decode(&response) {
                 self.nodes.lock().ports.insert(id, port);
             }
         }
@@ -274,8 +273,8 @@ mod tests {
             token_id: TokenId::default(),
             digest: "ab".to_owned(),
         };
-        let bytes = |request| postcard::to_allocvec(&request).unwrap();
+        let bytes = |request| codec::encode(&request);
         assert_eq!(bytes(PeerRequest::Port), [0]);
-        assert_eq!(bytes(script), *b"\x01\0\x02ab");
+        assert_eq!(bytes(script), *b"\x01\x02\0\x02ab");
     }
 }

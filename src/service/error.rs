@@ -39,6 +39,12 @@ pub enum ServiceError {
         /// The reason.
         why: String,
     },
+    /// The operation needs a higher feature level than the cluster uses. The call had no effect.
+    #[error("{why}")]
+    UpgradeIncomplete {
+        /// The reason.
+        why: String,
+    },
     /// A value is outside its bounds. The request had no effect.
     #[error("`{field}` must be {bound}, got {value}")]
     Invalid {
@@ -122,6 +128,9 @@ impl From<ProposeError> for ServiceError {
             },
             ProposeError::Indeterminate => Self::Indeterminate,
             ProposeError::Stopped => Self::unready("this node has stopped"),
+            ProposeError::UpgradeIncomplete { .. } => Self::UpgradeIncomplete {
+                why: error.to_string(),
+            },
         }
     }
 }

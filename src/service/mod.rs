@@ -416,7 +416,7 @@ impl Service {
                         .into(),
                     }
                 }
-                ProposeError::Indeterminate | ProposeError::Stopped => error.into(),
+                _ => error.into(),
             })
     }
 

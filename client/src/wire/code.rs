@@ -141,6 +141,11 @@ error_codes! {
     NotFound: "not_found", 404, NoEffect, Never, "not found";
     /// A body field, parameter or header has an invalid value.
     Invalid: "invalid", 422, NoEffect, Never, "invalid value";
+    /// The request uses a feature that the cluster enables only when all of its nodes run a version
+    /// that supports it. The `detail` field names a node that is older or unreachable. Finish the
+    /// upgrade, and then send the request again.
+    UpgradeIncomplete: "upgrade_incomplete", 422, NoEffect, Never,
+        "the request needs a feature that not all nodes support yet";
     /// The request body exceeds the maximum size.
     TooLarge: "too_large", 413, NoEffect, Never, "the request body is too large";
     /// The content type of the request body is not JSON. Send the header

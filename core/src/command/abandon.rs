@@ -31,6 +31,7 @@ impl Operation for Abandon {
             cost: 1,
             is_high_priority: true,
             dedup: Dedup::Unneeded,
+            level: 0,
         }
     }
 

@@ -59,6 +59,7 @@ impl Operation for Acquire {
             cost,
             is_high_priority: false,
             dedup,
+            level: 0,
         }
     }
 

@@ -51,6 +51,7 @@ impl Operation for AcquireAll {
             cost: 2 * self.wants.len(),
             is_high_priority: false,
             dedup: Dedup::Exact,
+            level: 0,
         }
     }
 

@@ -26,6 +26,7 @@ impl Operation for Break {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Exact,
+            level: 0,
         }
     }
 

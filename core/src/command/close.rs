@@ -45,6 +45,7 @@ impl Operation for Close {
             cost: 1,
             is_high_priority: true,
             dedup: Dedup::Exact,
+            level: 0,
         }
     }
 

@@ -19,6 +19,7 @@ impl Operation for EndSession {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Exact,
+            level: 0,
         }
     }
 

@@ -195,6 +195,7 @@ impl Operation for Keys {
                 session: SessionId::from_bits(0),
                 ..self.clone()
             })),
+            level: 0,
         }
     }
 

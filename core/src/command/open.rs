@@ -10,6 +10,7 @@ impl Operation for NewSession {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Normalized(Op::Open(self.without_id())),
+            level: 0,
         }
     }
 

@@ -31,6 +31,7 @@ impl Operation for Release {
             cost: 1,
             is_high_priority: true,
             dedup: Dedup::Exact,
+            level: 0,
         }
     }
 

@@ -25,6 +25,7 @@ impl Operation for Renew {
             cost: self.sessions.len().div_ceil(SESSIONS_PER_COST),
             is_high_priority: true,
             dedup: Dedup::Unneeded,
+            level: 0,
         }
     }
 

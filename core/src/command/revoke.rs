@@ -33,6 +33,7 @@ impl Operation for Revoke {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Exact,
+            level: 0,
         }
     }
 

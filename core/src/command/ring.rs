@@ -98,6 +98,7 @@ impl Operation for RingOp {
             cost,
             is_high_priority: !matches!(self, Self::Join { .. } | Self::Take(_)),
             dedup,
+            level: 0,
         }
     }
 

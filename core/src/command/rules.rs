@@ -4,6 +4,7 @@
 use alloc::vec::Vec;
 
 use super::{Op, Request, ring};
+use crate::codec;
 use crate::dedup::CallId;
 use crate::digest::Digest;
 use crate::machine::Machine;
@@ -28,6 +29,9 @@ pub struct Rules<'a> {
     pub is_high_priority: bool,
     /// How retries of the operation are deduplicated.
     pub dedup: Dedup,
+    /// The [feature level](crate::level) that introduced the operation, or the newest of the fields
+    /// that it uses. A node does not propose the operation while the cluster is at a lower level.
+    pub level: u8,
 }
 
 /// How an operation is deduplicated, that is, what a retry must match in addition to the request
@@ -154,12 +158,11 @@ impl Rules<'_> {
             Dedup::Exact => op,
             Dedup::Normalized(normalized) => normalized,
         };
-        let digest = postcard::to_extend(normalized, Digest::new())
-            .expect("an operation can be encoded")
-            .finish();
+        let mut digest = Digest::new();
+        digest.write(&codec::encode(normalized));
         Some(CallId {
             key: self.sender.key(request.id),
-            digest,
+            digest: digest.finish(),
             number: request.call,
             opens: matches!(self.sender, Sender::NewSession(_)),
         })

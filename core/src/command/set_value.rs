@@ -24,6 +24,7 @@ impl Operation for SetValue {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Exact,
+            level: 0,
         }
     }
 

@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use serde::de::DeserializeOwned;
 
 use super::Record;
+use crate::codec;
 use crate::name::RequestId;
 
 /// The size of a page in bytes. A record that is larger than this gets a dedicated page.
@@ -82,10 +83,10 @@ impl RecordLog {
         decode(self.page(at), at % PAGE_BYTES).0
     }
 
-    /// Returns the key of the record at a position. The key is the first field, so the rest of the
-    /// record is not decoded.
+    /// Returns the key of the record at a position, without decoding the rest of the record.
     pub(super) fn key(&self, at: usize) -> RequestId {
-        decode(self.page(at), at % PAGE_BYTES).0
+        // The key is the first field of the first field, so it follows two field counts.
+        decode(self.page(at), at % PAGE_BYTES + 2).0
     }
 
     /// Returns the page that contains a position.
@@ -123,6 +124,6 @@ impl RecordLog {
 /// Decodes the value at offset `at` of a page. Returns the value and the offset that follows it.
 fn decode<T: DeserializeOwned>(page: &[u8], at: usize) -> (T, usize) {
     let (record, rest) =
-        postcard::take_from_bytes(&page[at..]).expect("the page has only encoded records");
+        codec::decode_prefix(&page[at..]).expect("the page has only encoded records");
     (record, page.len() - rest.len())
 }

@@ -40,6 +40,7 @@ use hashbrown::hash_table::Entry;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::limits::{IDEMPOTENCY_WINDOW_MIN, OUTCOME_BYTES};
 use crate::name::RequestId;
 use crate::outcome::Outcome;
@@ -66,15 +67,15 @@ pub(crate) struct CallId {
     pub(crate) opens: bool,
 }
 
-/// A completed request and its outcome.
+/// A completed request and its outcome. `O` is a reference while the record is being encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct Record<O = Outcome> {
     /// The identity of the request.
     pub(crate) call: CallId,
     /// The revision in which the outcome was produced.
     pub(crate) revision: u64,
     /// The outcome.
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: O,
 }
 
 /// A request that is waiting in the queue of a lock.
@@ -150,11 +151,13 @@ impl DedupTable {
     ///
     /// After `false`, the table contains a record that is not indexed, and must not be used again.
     pub(crate) fn store(&mut self, call: CallId, revision: u64, outcome: &Outcome) -> bool {
-        let mut buffer = core::mem::take(&mut self.buffer);
-        buffer.clear();
-        // This tuple has the same encoding as a `Record`, and avoids cloning the outcome.
-        self.buffer = postcard::to_extend(&(call, revision, outcome), buffer)
-            .expect("every outcome can be encoded");
+        let record = Record {
+            call,
+            revision,
+            outcome,
+        };
+        self.buffer.clear();
+        codec::append(&mut self.buffer, &record);
         let at = self.records.push(&self.buffer);
 
         let records = &self.records;

@@ -1,4 +1,4 @@
-//! The in-memory and snapshot representations of a lease.
+//! The representation of a lease in the lock table.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -17,7 +17,6 @@ use crate::usage::Usage;
 /// One grant of a lock to a session. The type is kept small (40 bytes), because there can be ten
 /// million leases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredLease", into = "StoredLease")]
 pub(crate) struct Lease {
     /// The session that holds the lease.
     pub(crate) session: SessionId,
@@ -34,7 +33,7 @@ pub(crate) struct Lease {
 }
 
 /// Properties that most leases do not have. They are boxed to keep [`Lease`] small.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extras {
     /// The mode of the lease.
     pub(crate) mode: Mode,
@@ -145,58 +144,4 @@ impl Lease {
 /// Encodes a time for the `since` field of a [`Lease`].
 const fn encode_since(since: ClusterTime) -> NonZeroU64 {
     NonZeroU64::MIN.saturating_add(since.0)
-}
-
-/// The representation of a lease in a snapshot.
-#[derive(Serialize, Deserialize)]
-struct StoredLease {
-    session: SessionId,
-    fence: Fence,
-    since: ClusterTime,
-    attachment: u64,
-    mode: Mode,
-    /// `None` if every field has its default.
-    extras: Option<StoredExtras>,
-}
-
-#[derive(PartialEq, Eq, Default, Serialize, Deserialize)]
-struct StoredExtras {
-    hold_until: Option<Deadline>,
-    value: Option<Arc<str>>,
-    revoked: Option<Reason>,
-    index: Option<PermitIndex>,
-}
-
-impl From<Lease> for StoredLease {
-    fn from(lease: Lease) -> Self {
-        let extras = StoredExtras {
-            hold_until: lease.hold_until(),
-            value: lease.value().cloned(),
-            revoked: lease.revoked().cloned(),
-            index: lease.index(),
-        };
-        Self {
-            session: lease.session,
-            fence: lease.fence,
-            since: lease.since(),
-            attachment: lease.attachment(),
-            mode: lease.mode(),
-            extras: (extras != StoredExtras::default()).then_some(extras),
-        }
-    }
-}
-
-impl From<StoredLease> for Lease {
-    fn from(stored: StoredLease) -> Self {
-        let extras = stored.extras.unwrap_or_default();
-        let extras = Extras {
-            mode: stored.mode,
-            index: extras.index,
-            attachment: stored.attachment,
-            hold_until: extras.hold_until,
-            value: extras.value,
-            revoked: extras.revoked,
-        };
-        Self::new(stored.session, stored.fence, stored.since, extras)
-    }
 }

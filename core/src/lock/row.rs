@@ -8,7 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::slice;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Lease, PermitIndex, PermitTally, Queue, Waiter};
 use crate::DelayCause;
@@ -25,12 +25,12 @@ pub(crate) enum Lock {
     /// The compact form: a single lease, with no waiters and no delay.
     OneLease(Lease),
     /// The full form, for all other locks. It is shared with snapshots and copied on write.
+    #[serde(deserialize_with = "with_tally")]
     Full(Arc<FullLock>),
 }
 
 /// The complete state of a lock: its leases, queue and delay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredLock")]
 pub(crate) struct FullLock {
     /// The leases in the order of their grants, and therefore sorted by fencing token.
     pub(crate) leases: Vec<Lease>,
@@ -42,23 +42,11 @@ pub(crate) struct FullLock {
     pub(crate) tally: PermitTally,
 }
 
-/// The representation of a [`FullLock`] in a snapshot.
-#[derive(Deserialize)]
-struct StoredLock {
-    leases: Vec<Lease>,
-    queue: Queue,
-    delay: Option<Delay>,
-}
-
-impl From<StoredLock> for FullLock {
-    fn from(stored: StoredLock) -> Self {
-        Self {
-            tally: tally_of(&stored.leases),
-            leases: stored.leases,
-            queue: stored.queue,
-            delay: stored.delay,
-        }
-    }
+/// Decodes a [`FullLock`], and derives its tally.
+fn with_tally<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<FullLock>, D::Error> {
+    let mut full = FullLock::deserialize(from)?;
+    full.tally = tally_of(&full.leases);
+    Ok(Arc::new(full))
 }
 
 /// Builds the tally of `leases` from scratch.

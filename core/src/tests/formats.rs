@@ -227,7 +227,7 @@ fn decisions(logs: &[StoredLog]) -> Vec<String> {
         let mut results = Sha1::new();
         for (term, entry) in entries {
             let applied = machine.apply(*term, entry);
-            results.update(postcard::to_allocvec(&(&applied.replies, &applied.events)).unwrap());
+            results.update(codec::encode(&(&applied.replies, &applied.events)));
             for reply in applied.replies {
                 if let Outcome::Refused(Refusal::Limit { limit }) = reply.outcome {
                     reached.insert((limit.name_and_max().0, limit.is_quota()));
@@ -253,7 +253,7 @@ fn stored_logs_of_all_versions_have_the_same_results() {
         let folder = formats.join(env!("CARGO_PKG_VERSION"));
         let logs = new_logs();
         fs::create_dir_all(&folder).unwrap();
-        let bytes = postcard::to_allocvec(&logs).unwrap();
+        let bytes = codec::encode(&logs);
         fs::write(folder.join("logs.bin"), bytes).unwrap();
         let text = decisions(&logs).join("\n") + "\n";
         fs::write(folder.join("decisions.txt"), text).unwrap();
@@ -262,7 +262,7 @@ fn stored_logs_of_all_versions_have_the_same_results() {
     for version in versions.lines() {
         let folder = formats.join(version);
         let bytes = fs::read(folder.join("logs.bin")).unwrap();
-        let logs: Vec<StoredLog> = postcard::from_bytes(&bytes).unwrap();
+        let logs: Vec<StoredLog> = codec::decode(&bytes).unwrap();
         let known = fs::read_to_string(folder.join("decisions.txt")).unwrap();
         assert_eq!(
             decisions(&logs),

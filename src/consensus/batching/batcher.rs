@@ -10,7 +10,8 @@
 //! lease or another deadline is pending. The batcher writes an empty entry when the deadline is
 //! due. It also writes empty entries periodically before that, because the next leader resumes
 //! cluster time from the last entry. A leader change therefore delays a deadline by at most a few
-//! seconds, however long the cluster was idle. An idle cluster without deadlines writes nothing.
+//! seconds, however long the cluster was idle. An idle cluster without deadlines writes nothing,
+//! except for one empty entry when its feature level rises.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -347,7 +348,7 @@ impl Writer {
         let (responder, written) = ProgressResponder::complete_only();
         let proposal = EncodedEntry::new(Entry {
             stamp,
-            level: self.applied.level.load(Ordering::Relaxed),
+            level: self.applied.next_level(),
             idempotency_window: self.settings.idempotency_window,
             stored_bytes_max: self.settings.stored_bytes_max,
             commands,
@@ -397,12 +398,16 @@ impl Writer {
         })
     }
 
-    /// Whether a pending deadline requires an entry that only advances the state machine's clock.
+    /// Whether an entry without commands is needed, to raise the feature level or to advance the
+    /// state machine's clock for a pending deadline.
     fn needs_entry(&self, term: u64) -> bool {
-        let (applied, deadline) = {
+        let (level, applied, deadline) = {
             let machine = self.applied.machine.read();
-            (machine.clock(), machine.next_deadline())
+            (machine.level(), machine.clock(), machine.next_deadline())
         };
+        if level < self.applied.next_level() {
+            return true;
+        }
         let now = self.applied.clock.now(term);
         now.zip(deadline)
             .is_some_and(|(now, deadline)| is_time_needed(now, applied, deadline))

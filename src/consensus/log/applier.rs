@@ -21,7 +21,7 @@ mod tests;
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU8;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use futures_util::{Stream, TryStreamExt};
 use lockring_core::{FrozenState, Machine, Reply};
@@ -102,6 +102,12 @@ impl AppliedState {
             compare_interval_ms: settings.compare_interval_ms,
         };
         (Arc::new(applied), states)
+    }
+
+    /// Returns the feature level of the next entry that this node writes as the leader.
+    pub(crate) fn next_level(&self) -> u8 {
+        let applied = self.machine.read().level();
+        applied.max(self.level.load(Ordering::Relaxed))
     }
 }
 

@@ -14,7 +14,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lockring_core::{Command, level};
+use lockring_core::{Command, codec, level};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, LogIdOptionExt, OptionalSend, RaftLogReader};
@@ -35,7 +35,7 @@ use crate::storage::wal::{Callback, RecoveredLog, Wal};
 /// The first byte of a record is `VERSION + level`, where [`level`] is the feature level that the
 /// entry requires. An older version of lockring can therefore reject a record that it does not
 /// support, without trying to decode it.
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 
 /// The size limit of the cache of decoded entries, in bytes.
 const RECENT_BYTES_MAX: usize = 4 << 20;
@@ -353,9 +353,7 @@ fn encode_entry(entry: &LogEntry) -> Bytes {
 }
 
 fn encode_at_level(level: u8, content: &impl Serialize) -> Bytes {
-    let bytes = postcard::to_extend(content, vec![VERSION + level])
-        .expect("these types can always be serialized into a growing buffer");
-    bytes.into()
+    codec::encode(&(VERSION + level, content)).into()
 }
 
 /// Checks that this version of lockring supports a feature level.
@@ -377,7 +375,7 @@ pub(crate) fn decode<T: DeserializeOwned>(record: &[u8]) -> io::Result<T> {
     match record.split_first() {
         Some((version, body)) if *version >= VERSION => {
             check_level(version - VERSION)?;
-            postcard::from_bytes(body)
+            codec::decode(body)
                 .map_err(|error| invalid(format!("cannot decode a Raft log record: {error}")))
         }
         Some((version, _)) => Err(invalid(format!(

@@ -27,7 +27,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockring_core::{NodeId, limits};
+use lockring_core::{NodeId, level, limits};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -63,6 +63,9 @@ pub struct Founder {
 /// How long the creation of a cluster may take.
 const INIT_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// How long to wait for a new cluster to set its feature level.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How long to keep trying to connect to a founder, which may have only just been started.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -82,14 +85,22 @@ fn indeterminate(error: impl Display) -> MembershipError {
 }
 
 impl Replica {
-    /// Creates a cluster, unless this node belongs to one already.
+    /// Creates a cluster, unless this node belongs to one already. The cluster starts at the highest
+    /// feature level that all founders support.
     pub async fn init(&self, new: NewCluster) -> Result<(), MembershipError> {
         timeout(INIT_TIMEOUT, self.inner.init(new))
             .await
             .unwrap_or_else(|_| {
                 let why = format!("timed out after {} s", INIT_TIMEOUT.as_secs());
                 Err(MembershipError::Indeterminate(why))
-            })
+            })?;
+        // The first leader sets the level. Wait for that, because it needs all founders, and the
+        // caller may stop one next. The cluster exists whether or not the wait succeeds.
+        let _ = self
+            .inner
+            .wait_level(level::latest(), now() + LEVEL_TIMEOUT)
+            .await;
+        Ok(())
     }
 }
 

@@ -25,11 +25,9 @@
 //! majority.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lockring_core::{NodeId, level};
+use lockring_core::NodeId;
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
@@ -43,7 +41,7 @@ use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::status::MembershipError;
 use crate::consensus::wire::{self, Change};
 use crate::invariant::{InvariantError, ensure};
-use crate::network::{CallError, Target, Welcome};
+use crate::network::{CallError, Target};
 use crate::planted::{self, Plant};
 use crate::watch::WaitUntil;
 
@@ -63,9 +61,6 @@ const NODES_MAX: usize = 32;
 
 /// How long a node may take to send its clients elsewhere before it is removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// How often a leader checks whether it can raise the feature level.
-const LEVEL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a node that has forwarded a change keeps waiting for the result after the leader has
 /// changed.
@@ -175,44 +170,6 @@ impl ReplicaInner {
         }
     }
 
-    /// Periodically tries to raise the cluster's feature level while this node is the leader. Runs
-    /// until the replica stops.
-    pub(crate) async fn watch_feature_level(self: Arc<Self>) {
-        let mut role = self.role.clone();
-        while role
-            .wait_until(|role| role.has_applied_own_term)
-            .await
-            .is_ok()
-        {
-            sleep(LEVEL_CHECK_INTERVAL).await;
-            self.raise_level().await;
-        }
-    }
-
-    /// Raises the feature level of subsequent log entries to the highest level that all members
-    /// support.
-    async fn raise_level(&self) {
-        let level = self.applied.machine.read().level();
-        if level::latest() <= level {
-            return;
-        }
-        let configuration = || (self.role.borrow().term, self.links.membership());
-        let before = configuration();
-        let Some(common) = self.links.common_level().await else {
-            return;
-        };
-        // During the handshakes, a node with an older version may have been added, or may have
-        // passed `check_level` and be about to be added.
-        let permit = self.change_permit.try_acquire();
-        if permit.is_err() || configuration() != before {
-            return;
-        }
-        let previous = self.applied.level.fetch_max(common, Ordering::Relaxed);
-        if previous < common {
-            tracing::info!(level = common, "all members support a newer feature level");
-        }
-    }
-
     /// Adds or replaces node `id`, with this node as the leader. Returns the leader after the
     /// change.
     async fn join(&self, id: NodeId, api: String, peer: String) -> Result<NodeId, MembershipError> {
@@ -294,22 +251,6 @@ impl ReplicaInner {
         }
         self.promote(id).await?;
         Ok(true)
-    }
-
-    /// Checks that a joining node supports the feature level that the cluster uses.
-    pub(crate) fn check_level(&self, id: NodeId, welcome: &Welcome) -> Result<(), MembershipError> {
-        // Also consider the pending level, which the next log entry will enable even though the
-        // state machine has not reached it yet.
-        let level = self.applied.machine.read().level();
-        let level = level.max(self.applied.level.load(Ordering::Relaxed));
-        if welcome.level < level {
-            return Err(MembershipError::Refused(format!(
-                "node {id} runs a version of lockring that is too old: it supports \
-                 feature level {}, and the cluster uses {level}",
-                welcome.level
-            )));
-        }
-        Ok(())
     }
 
     /// Adds a node as a learner. Does nothing if the node is already a member with the same

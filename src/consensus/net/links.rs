@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use lockring_core::{NodeId, level};
+use lockring_core::NodeId;
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -146,14 +146,14 @@ impl Links {
     /// Asks the other members whether this node's data has lost entries or predates a recovery, and
     /// returns the rejection if so. Members that do not respond to the handshake are skipped.
     pub(crate) async fn find_data_rejection(&self) -> Option<Rejection> {
-        let mut rejections = self
-            .handshake_with_all()
-            .await
-            .into_iter()
-            .filter_map(|result| match result {
-                Err(CallError::Rejected(rejection)) => Some(rejection),
-                _ => None,
-            });
+        let mut rejections =
+            self.handshake_with_all()
+                .await
+                .into_iter()
+                .filter_map(|(_, result)| match result {
+                    Err(CallError::Rejected(rejection)) => Some(rejection),
+                    _ => None,
+                });
         let id = self.id;
         rejections.find(|rejection| match rejection {
             Rejection::LostData(node) | Rejection::Recovered(node) => *node == id,
@@ -174,20 +174,8 @@ impl Links {
         is_rejected.then_some(outdated)
     }
 
-    /// Returns the highest feature level that all members support, or `None` if the handshake with
-    /// any member fails.
-    pub(crate) async fn common_level(&self) -> Option<u8> {
-        let results = self.handshake_with_all().await;
-        let mut lowest = level::latest();
-        for result in results {
-            let welcome = result.ok()?;
-            lowest = lowest.min(welcome.level);
-        }
-        Some(lowest)
-    }
-
     /// Performs a handshake with each of the other members, concurrently.
-    async fn handshake_with_all(&self) -> Vec<Result<Welcome, CallError>> {
+    pub(crate) async fn handshake_with_all(&self) -> Vec<(NodeId, Result<Welcome, CallError>)> {
         let Some(membership) = self.membership() else {
             return Vec::new();
         };
@@ -195,7 +183,7 @@ impl Links {
             .membership()
             .nodes()
             .filter(|(id, _)| **id != self.id)
-            .map(async |(id, member)| self.dialer.handshake(&target(*id, member)).await);
+            .map(async |(id, member)| (*id, self.dialer.handshake(&target(*id, member)).await));
         join_all(replies).await
     }
 

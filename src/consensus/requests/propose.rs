@@ -57,6 +57,9 @@ impl Replica {
         }
 
         let deadline = inner.deadline(within);
+        // Check the level before forwarding, because an older leader cannot decode the command.
+        self.reach_level(command.op.rules().level, deadline).await?;
+
         let mut role = self.role();
         // Whether any attempt so far may have taken effect.
         let mut in_doubt = false;

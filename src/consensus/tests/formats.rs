@@ -5,6 +5,7 @@
 //! older version cannot read the data after a downgrade. Until a version is released, `UPDATE=1`
 //! regenerates its samples.
 
+mod levels;
 mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +15,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lockring_core::{
-    Abandon, Acquire, AcquireAll, Acquirer, Addresses, Break, Close, ClusterTime, Command,
-    EndSession, Entry, Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine, MemberName,
-    MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release, Renew, Request, RequestId,
-    Revoke, RingName, RingOp, SessionId, SetValue, SlotRange, Stamp, TokenId, Ttl, Usage, Want,
-    Wants, Weight,
+    Abandon, Acquire, AcquireAll, Acquirer, Addresses, Break, Close, CloseCause, ClusterTime,
+    Command, EndSession, Entry, Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine,
+    MemberName, MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release, Renew, Request,
+    RequestId, Revoke, RingName, RingOp, SessionId, SetValue, SlotRange, Stamp, TokenId, Ttl,
+    Usage, Want, Wants, Weight, codec,
 };
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -51,10 +52,18 @@ fn new_session(number: u128) -> NewSession {
     }
 }
 
-fn wants(name: &str) -> Wants {
-    let lock = lock(name);
-    let mode = Mode::Permits { permits: 1, of: 3 };
-    Wants::parse(vec![Want { lock, mode }]).unwrap()
+fn wants() -> Wants {
+    let want = |name, mode| Want {
+        lock: lock(name),
+        mode,
+    };
+    let permit = want("c", Mode::Permits { permits: 1, of: 3 });
+    Wants::parse(vec![
+        permit,
+        want("d", Mode::Shared),
+        want("e", Mode::Exclusive),
+    ])
+    .unwrap()
 }
 
 /// At least one operation of each kind. Together they cause outcomes and events of most kinds.
@@ -127,7 +136,7 @@ fn acquisitions() -> Vec<Op> {
         acquire(Acquirer::OneLease(new_session(3)), "b", Mode::Exclusive, 0),
         Op::AcquireAll(AcquireAll {
             session: session(1),
-            wants: wants("c"),
+            wants: wants(),
             max_hold_ms: None,
         }),
         Op::Abandon(Abandon {
@@ -209,15 +218,18 @@ fn rings() -> Vec<Op> {
 }
 
 fn ends() -> Vec<Op> {
+    let close = |cause| {
+        let session = session(1);
+        Op::Close(Close { session, cause })
+    };
     vec![
         Op::EndSession(EndSession {
             session: session(2),
             reason: Reason::parse("maintenance").unwrap(),
         }),
-        Op::Close(Close {
-            session: session(1),
-            cause: lockring_core::CloseCause::GaveUp,
-        }),
+        close(CloseCause::GaveUp),
+        close(CloseCause::Died),
+        close(CloseCause::Done),
     ]
 }
 
@@ -295,7 +307,7 @@ fn stored() -> Vec<(&'static str, Vec<u8>)> {
         ("log position", store::encode(&log_id()).to_vec()),
         ("machine", snapshot),
         ("snapshot meta", wire::encode(&meta()).to_vec()),
-        ("events", postcard::to_allocvec(&applied.events).unwrap()),
+        ("events", codec::encode(&applied.events)),
         ("replies", wire::encode(&applied.replies).to_vec()),
     ]
 }

@@ -7,7 +7,7 @@
 //! ```
 //! `up_to` is the last revision of the row. The length is that of the uncompressed events.
 //!
-//! The events are concatenated in postcard format without a count, so two rows can be merged by
+//! The events are concatenated without a count, so two rows can be merged by
 //! concatenating their bytes. To keep writes cheap, there is no global index from locks to rows.
 //! Instead, a query for a lock scans the hashes (the *lock index*) of each row.
 //!
@@ -15,7 +15,7 @@
 //! of the history remains in memory regardless of the configured cache size, because sled's cache
 //! has 256 shards and each shard keeps at least one page of up to 16 entries.
 
-use lockring_core::{Event, EventData, LockName};
+use lockring_core::{Event, EventData, LockName, codec};
 
 use super::store::StoreError;
 
@@ -24,21 +24,21 @@ use super::store::StoreError;
 pub(super) struct Row {
     /// The key of the previous row.
     pub(super) previous: u64,
-    /// The events in postcard format.
+    /// The events in the encoding of [`codec`].
     pub(super) events: Vec<u8>,
     /// Hashes of the names of the locks and their groups, sorted, without duplicates.
     pub(super) locks: Vec<u32>,
 }
 
 impl Row {
-    pub(super) fn of<'a>(events: impl IntoIterator<Item = &'a Event>) -> Result<Self, StoreError> {
+    pub(super) fn of<'a>(events: impl IntoIterator<Item = &'a Event>) -> Self {
         let mut row = Self::default();
         for event in events {
-            row.events = postcard::to_extend(event, std::mem::take(&mut row.events))?;
+            codec::append(&mut row.events, event);
             row.locks.extend(hashes_of(event));
         }
         row.sort_locks();
-        Ok(row)
+        row
     }
 
     /// Merges an older row into this row, placing the older events first.
@@ -121,7 +121,7 @@ pub(super) fn events(row: &[u8]) -> Result<Vec<Event>, StoreError> {
     let mut rest = &bytes[..];
     let mut events = Vec::new();
     while !rest.is_empty() {
-        let (event, remaining) = postcard::take_from_bytes(rest)?;
+        let (event, remaining) = codec::decode_prefix(rest)?;
         events.push(event);
         rest = remaining;
     }

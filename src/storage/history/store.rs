@@ -4,9 +4,9 @@
 //! m format     version of this format
 //! m last       last revision that is recorded or in a known gap
 //! m newest     key of the newest row
-//! m gaps       known gaps, in postcard format
+//! m gaps       known gaps
 //! m thinned    highest revision from which compaction has deleted an event (`KEY_COMPACTED`)
-//! m groups     the same for each busy group, in postcard format
+//! m groups     the same for each busy group
 //! r …, i …     rows and their lock indexes (row.rs)
 //! ```
 //! The key of a row is its last revision, big-endian, so that rows sort by revision. Each write is
@@ -30,7 +30,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
-use lockring_core::{Event, LockName};
+use lockring_core::{Event, LockName, codec};
 use parking_lot::Mutex;
 use sled::{Batch, Db};
 
@@ -40,7 +40,7 @@ use super::gaps::{Gap, Gaps};
 use super::query_result::QueryResult;
 use super::row::{self, Head, Row, number};
 
-const FORMAT: u8 = 5;
+const FORMAT: u8 = 6;
 const KEY_FORMAT: &[u8] = b"mformat";
 const KEY_LAST: &[u8] = b"mlast";
 const KEY_NEWEST: &[u8] = b"mnewest";
@@ -79,7 +79,7 @@ pub(super) enum StoreError {
     #[error("{0}")]
     Sled(#[from] sled::Error),
     #[error("a row cannot be decoded: {0}")]
-    Row(#[from] postcard::Error),
+    Row(#[from] codec::Error),
     #[error("{0}")]
     Format(&'static str),
     #[error("{0}")]
@@ -149,10 +149,10 @@ impl Store {
             ..State::default()
         };
         if let Some(gaps) = db.get(KEY_GAPS)? {
-            state.gaps = postcard::from_bytes(&gaps)?;
+            state.gaps = codec::decode(&gaps)?;
         }
         if let Some(groups) = db.get(KEY_GROUPS)? {
-            state.groups_compacted_up_to = postcard::from_bytes(&groups)?;
+            state.groups_compacted_up_to = codec::decode(&groups)?;
         }
 
         // Verify the chain of rows. Each row must refer to the key of the row before it. The first
@@ -217,7 +217,7 @@ impl Store {
 
         let mut batch = Batch::default();
         if let Some(latest_event) = new_events().next_back() {
-            let mut new_row = Row::of(new_events())?;
+            let mut new_row = Row::of(new_events());
             new_row.previous = state.newest_row;
             self.merge_smaller_rows(&mut new_row, &mut batch)?;
             // The key of the last existing row that was not merged into the new row. Only rows up
@@ -243,13 +243,10 @@ impl Store {
         batch.insert(KEY_LAST, &up_to.to_be_bytes());
         batch.insert(KEY_COMPACTED, &state.compacted_up_to.to_be_bytes());
         if gaps_before != state.gaps {
-            batch.insert(KEY_GAPS, postcard::to_allocvec(&state.gaps)?);
+            batch.insert(KEY_GAPS, codec::encode(&state.gaps));
         }
         if groups_before != state.groups_compacted_up_to {
-            batch.insert(
-                KEY_GROUPS,
-                postcard::to_allocvec(&state.groups_compacted_up_to)?,
-            );
+            batch.insert(KEY_GROUPS, codec::encode(&state.groups_compacted_up_to));
         }
         Ok(self.db.apply_batch(batch)?)
     }
@@ -423,7 +420,7 @@ impl Store {
             state.events -= 1;
             state.compacted_up_to = state.compacted_up_to.max(event.revision);
         }
-        let mut compacted = Row::of(&kept)?;
+        let mut compacted = Row::of(&kept);
         compacted.previous = Head::parse(&bytes)?.previous;
         Ok(compacted)
     }

@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use jepsen_lite::{Cluster, isolated_command, wait_for};
 use lockring_client::Client;
+use lockring_core::level::CURRENT;
 
 use crate::support::calls::LONG;
 use crate::support::{cluster_options, metrics};
 
 /// The feature level that a node uses.
-async fn level(cluster: &Cluster, id: u64) -> Option<String> {
+async fn level(cluster: &Cluster, id: u64) -> Option<u8> {
     let metrics = metrics(cluster.api(id).url()).await;
     let mut lines = metrics.lines();
     let level = lines.find_map(|line| line.strip_prefix("lockring_feature_level "));
-    level.map(str::to_owned)
+    level?.parse().ok()
 }
 
 const NEW: &str = env!("CARGO_BIN_EXE_lockring");
@@ -62,7 +63,7 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
     let load: Vec<_> = load.collect();
     for id in [1, 2, 3] {
         // As long as an old node remains, the other nodes use its feature level.
-        assert_eq!(level(&cluster, id).await.as_deref(), Some("0"));
+        assert_eq!(level(&cluster, id).await, Some(CURRENT));
         // Wait until the workers are making progress.
         let before = done.load(Ordering::Relaxed);
         let more = async || (done.load(Ordering::Relaxed) > before + 30).then_some(());
@@ -73,7 +74,11 @@ async fn clients_do_not_notice_a_rolling_upgrade() {
         cluster.wait_ready(id).await.unwrap();
     }
     for id in [1, 2, 3] {
-        let upgraded = async || level(&cluster, id).await.filter(|level| level == "1");
+        let upgraded = async || {
+            level(&cluster, id)
+                .await
+                .filter(|level| *level == CURRENT + 1)
+        };
         let within = Duration::from_secs(60);
         wait_for("the new level", within, upgraded).await.unwrap();
     }

@@ -93,7 +93,9 @@ async fn propose(replica: &Replica, proposer: Proposer, request: RequestId, op: 
     };
     match replica.propose(proposer.token_id, command, TIMEOUT).await {
         Ok(reply) => Response::Reply(reply),
-        Err(ProposeError::Unready { .. }) => Response::NoEffect,
+        Err(ProposeError::Unready { .. } | ProposeError::UpgradeIncomplete { .. }) => {
+            Response::NoEffect
+        }
         Err(ProposeError::Indeterminate | ProposeError::Stopped) => Response::Unknown,
     }
 }

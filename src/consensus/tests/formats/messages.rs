@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lockring_core::{
     ClusterTime, Fence, Holder, Limit, Mode, Owner, Reason, Refusal, RingRefusal, SessionEndCause,
+    TokenId,
 };
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -146,7 +147,10 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         sample("kinds of calls", &CALLS),
         sample("kinds of streams", &[wire::APPEND, wire::SNAPSHOT]),
-        sample("command", &(Some("trace"), &entry().commands[0])),
+        sample(
+            "command",
+            &(Some("trace"), TokenId::default(), &entry().commands[0]),
+        ),
         sample("refusals", &refusals()),
         sample("change", &join),
         sample("other changes", &other_changes),
