@@ -187,15 +187,31 @@ calls! {
     /// deadline.
     fn revoke_lock(lock: &str, reason: &str, within: Duration) -> Revoking = Post(
         route::revoke(valid_name(lock)?),
-        &Revoke { reason: parse_reason(reason)?, deadline_ms: millis(within) }
+        &Revoke { reason: parse_reason(reason)?, deadline_ms: millis(within), fence: None }
+    );
+
+    /// Like [`Self::revoke_lock`], but revokes only the lease with this fencing token. Fails with
+    /// `fence_stale` if that lease has ended.
+    fn revoke_lease(lock: &str, fence: Fence, reason: &str, within: Duration) -> Revoking = Post(
+        route::revoke(valid_name(lock)?),
+        &Revoke { reason: parse_reason(reason)?, deadline_ms: millis(within), fence: Some(fence) }
     );
 
     /// Ends all leases on a lock immediately.
     ///
     /// The holders do not detect the loss immediately. Until they do, only the fencing token
     /// protects the resource from their writes.
-    fn break_lock(lock: &str, reason: &str) -> Broken
-        = Post(route::break_now(valid_name(lock)?), &Break { reason: parse_reason(reason)? });
+    fn break_lock(lock: &str, reason: &str) -> Broken = Post(
+        route::break_now(valid_name(lock)?),
+        &Break { reason: parse_reason(reason)?, fence: None }
+    );
+
+    /// Like [`Self::break_lock`], but ends only the lease with this fencing token, so that a late
+    /// call cannot affect the next holder. Fails with `fence_stale` if that lease has ended.
+    fn break_lease(lock: &str, fence: Fence, reason: &str) -> Broken = Post(
+        route::break_now(valid_name(lock)?),
+        &Break { reason: parse_reason(reason)?, fence: Some(fence) }
+    );
 
     /// Gets the history of a lock, one page at a time.
     fn lock_history(lock: &str, filter: &HistoryQuery) -> HistoryPage

@@ -5,9 +5,9 @@
 //! tests compare them with freshly built indexes. When a snapshot is loaded, the indexes are built
 //! from the rows and do not need to be checked.
 //!
-//! The audit covers the invariants I1 to I6, I8, I13 and I14 in `lib.rs`, and the ring invariants,
-//! to the extent that they can be verified from a single state. Tests check the rest on sequences
-//! of states.
+//! The audit covers the invariants I1 to I6, I8 and I13 to I15 in `lib.rs`, and the ring
+//! invariants, to the extent that they can be verified from a single state. Tests check the rest
+//! on sequences of states.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -269,6 +269,19 @@ fn audit_session(machine: &Machine, id: SessionId, session: &Session) -> Result<
     let total = session.leases as usize + session.waits as usize;
     let fits = total <= machine.bounds.leases_per_session;
     check(fits, "it has too many leases and waits")?;
+    // Building the index of reclaimable sessions checks the other half of I15.
+    if session.is_reclaimable && !session.has_ended() {
+        let mode = match &session.state {
+            State::Holding(lock) => locks.lease_of(id, lock).map(Lease::mode),
+            State::Waiting(lock) => locks.wait_of(id, lock).map(|(_, waiter)| waiter.spec.mode),
+            State::Open | State::Key(_) | State::Ended { .. } => None,
+        };
+        let is_exclusive = mode == Some(Mode::Exclusive);
+        check(
+            is_exclusive,
+            "I15: it is reclaimable, but not for an exclusive lease",
+        )?;
+    }
     match &session.state {
         State::Open => Ok(()),
         State::Ended { .. } => {

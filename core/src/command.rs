@@ -13,7 +13,9 @@ mod close;
 mod end_session;
 mod keys;
 mod open;
+mod reclaim;
 mod release;
+mod release_by_owner;
 mod renew;
 mod revoke;
 mod ring;
@@ -31,13 +33,13 @@ use crate::codec;
 use crate::event::LeaseEnd;
 use crate::fence::Fence;
 use crate::limits;
-use crate::lock::{Delay, Lease, Lock, as_count};
-use crate::machine::{Machine, spec_of, value_of};
+use crate::lock::{Delay, Lease, Lock, Waiter, as_count};
+use crate::machine::{Admission, Machine, spec_of, value_of};
 use crate::mode::Mode;
 use crate::name::{LockName, Reason, RequestId, SessionId};
 use crate::outcome::{Limit, Outcome, Refusal, SessionEndCause, check_limit};
 use crate::planted::{self, Plant};
-use crate::session::{NewSession, State};
+use crate::session::{NewSession, Session, State};
 use crate::time::{ClusterTime, Deadline, Stamp, Ttl};
 use crate::usage::Usage;
 pub use abandon::Abandon;
@@ -51,6 +53,7 @@ pub use end_session::EndSession;
 pub(crate) use keys::digest_of;
 pub use keys::{KeyChange, KeyStep, KeySteps, KeyVersion, KeyView, Keys};
 pub use release::Release;
+pub use release_by_owner::ReleaseByOwner;
 pub use renew::Renew;
 pub use revoke::Revoke;
 pub use ring::RingOp;
@@ -150,6 +153,8 @@ pub enum Op {
     Ring(RingOp),
     /// Runs a transaction for a Redis client, which sees locks as the keys of a key-value store.
     Keys(Keys),
+    /// Releases a reclaimable lease by its owner label.
+    ReleaseByOwner(ReleaseByOwner),
 }
 
 impl Entry {
@@ -197,6 +202,7 @@ impl Op {
             Self::EndSession(op) => op,
             Self::Ring(op) => op,
             Self::Keys(op) => op,
+            Self::ReleaseByOwner(op) => op,
         }
     }
 

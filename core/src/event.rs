@@ -175,6 +175,9 @@ pub enum LeaseEnd {
     /// A Redis client set the key to a value that identifies a different holder. A new lease for
     /// the same session follows, with that client's owner label. See [`crate::KeyChange::Set`].
     Replaced,
+    /// The owner reclaimed the lock. A new lease for a new session follows. See
+    /// [`crate::Acquire::reclaim`].
+    Reclaimed,
 }
 
 /// Timing information that helps to explain why a lease ended. It is included here because renewals

@@ -21,11 +21,12 @@
 //! | Level | Additions |
 //! |---|---|
 //! | 0 | None |
+//! | 1 | `fence` in `Break` and `Revoke`; `reclaim` in `Acquire`; `ReleaseByOwner` |
 
 use crate::planted::{self, Plant};
 
 /// The feature level of this version.
-pub const CURRENT: u8 = 0;
+pub const CURRENT: u8 = 1;
 
 /// Returns the highest feature level that this node supports. This is [`CURRENT`], except in
 /// upgrade tests, which simulate other versions.

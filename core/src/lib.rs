@@ -29,6 +29,7 @@
 //!     wait_ms: 0,
 //!     max_hold_ms: None,
 //!     value: String::new(),
+//!     reclaim: false,
 //! });
 //! // The leader of term 1 creates this entry when the cluster time is 1 s.
 //! let entry = Entry {
@@ -100,6 +101,8 @@
 //!   be removed.
 //! - I14 A lease has a permit index if and only if it has exactly one permit. The index is below
 //!   the lease's total and never changes, and no two leases of a lock have the same index.
+//! - I15 A reclaimable session holds or waits for an exclusive lease. A lock has at most one such
+//!   session for each combination of access token and owner label.
 //!
 //! In production, the state machine checks I1, I2 and I14 before each grant, and checks that the
 //! time of each entry is not earlier than its clock. See [`Violation`].

@@ -111,6 +111,9 @@ pub struct Grant {
     /// The time at which the lease ends even if its session is alive, because of its maximum hold
     /// time or a revocation. `None` if the lease lasts as long as the session.
     pub hold_until: Option<Deadline>,
+    /// Whether the request has [reclaimed](crate::Acquire::reclaim) an earlier lease. Set only in
+    /// the outcome of that request.
+    pub has_replaced: bool,
 }
 
 /// Multiple leases that were granted atomically.
@@ -218,7 +221,7 @@ pub enum Refusal {
         /// The reason that the session ended.
         cause: SessionEndCause,
     },
-    /// The session does not hold a lease on the lock with this fencing token.
+    /// The lock has no lease with this fencing token, or the lease belongs to another client.
     FenceStale {
         /// The fencing token of the lock's latest lease. `None` if the lock is not held.
         highest_fence: Option<Fence>,
@@ -252,6 +255,17 @@ pub enum Refusal {
     /// Granting the lock would have violated an invariant, which indicates a bug. See
     /// [`crate::Violation`].
     InvariantViolated {
+        /// The lock.
+        lock: LockName,
+    },
+    /// The request was waiting, and a later request [reclaimed](crate::Acquire::reclaim) its
+    /// position in the queue.
+    Superseded {
+        /// The lock.
+        lock: LockName,
+    },
+    /// The lease cannot be reclaimed, because an operator has revoked it.
+    Revoked {
         /// The lock.
         lock: LockName,
     },
@@ -438,6 +452,7 @@ impl fmt::Display for DelayCause {
 ///   session, this cause also applies when an operator ended that lease.
 /// - `gave_up`: the client abandoned the session because it could no longer be sure that its leases
 ///   were valid.
+/// - `reclaimed`: a later acquire request with `reclaim` and the same owner replaced the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -450,6 +465,7 @@ pub enum SessionEndCause {
     Died,
     EndedByOperator,
     GaveUp,
+    Reclaimed,
 }
 
 impl fmt::Display for SessionEndCause {
@@ -461,6 +477,7 @@ impl fmt::Display for SessionEndCause {
             Self::Died => "its process died",
             Self::EndedByOperator => "terminated by an operator",
             Self::GaveUp => "abandoned by its client",
+            Self::Reclaimed => "reclaimed by a later request of its owner",
         })
     }
 }

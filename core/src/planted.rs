@@ -55,6 +55,10 @@ pub enum Plant {
     DestinationChanges,
     /// A cache node executes a write whose caller has timed out, after a newer write.
     LateCacheWrite,
+    /// A break or a revocation affects all leases, although it specifies a fencing token.
+    OperatorIgnoresFence,
+    /// A request reclaims the lease of any owner that has used `reclaim`.
+    ReclaimIgnoresOwner,
     /// Applying a release panics. This tests how a node shuts down if it cannot apply an entry.
     PanicInApply,
     /// Not a bug: the node behaves like the next version of lockring, with a higher feature level.
@@ -65,7 +69,7 @@ pub enum Plant {
 
 impl Plant {
     /// All injectable bugs.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 22] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -83,6 +87,8 @@ impl Plant {
         Self::AdmitsEveryone,
         Self::DestinationChanges,
         Self::LateCacheWrite,
+        Self::OperatorIgnoresFence,
+        Self::ReclaimIgnoresOwner,
         Self::PanicInApply,
         Self::NextLevel,
         Self::FirstLevel,
@@ -109,6 +115,8 @@ impl Plant {
             Self::AdmitsEveryone => "admits-everyone",
             Self::DestinationChanges => "destination-changes",
             Self::LateCacheWrite => "late-cache-write",
+            Self::OperatorIgnoresFence => "operator-ignores-fence",
+            Self::ReclaimIgnoresOwner => "reclaim-ignores-owner",
             Self::PanicInApply => "panic-in-apply",
             Self::NextLevel => "next-level",
             Self::FirstLevel => "first-level",

@@ -18,6 +18,8 @@ use crate::outcome::{Limit, Refusal, check_limit};
 
 /// The fixed overhead of a session, excluding its owner label and lock name.
 const SESSION_BYTES: usize = 512;
+/// The additional overhead of a reclaimable session, excluding a second copy of its lock name.
+const RECLAIMABLE_BYTES: usize = 192;
 /// The fixed overhead of a lease or a delay, excluding the lock name and the value.
 const LEASE_BYTES: usize = 256;
 /// The fixed overhead of a waiter, excluding the lock name and the value.
@@ -81,6 +83,11 @@ impl Usage {
             sessions: 1,
             ..Self::of_bytes(SESSION_BYTES + owner.as_str().len() + name)
         }
+    }
+
+    /// Returns the additional usage of a session that is reclaimable.
+    pub(crate) fn reclaimable(lock: &LockName) -> Self {
+        Self::of_bytes(RECLAIMABLE_BYTES + lock.as_str().len())
     }
 
     pub(crate) fn lease(lock: &LockName, value: &str) -> Self {

@@ -168,7 +168,7 @@ impl Caller {
     async fn check_permissions(&self, rules: &Rules<'_>) -> Result<(), AccessError> {
         let (permission, session) = match rules.sender {
             Sender::Session(session) => (Permission::Lock, Some(session)),
-            Sender::NewSession(_) => (Permission::Lock, None),
+            Sender::NewSession(_) | Sender::Token(_) => (Permission::Lock, None),
             Sender::Operator => (Permission::Operate, None),
             Sender::Anyone => return Ok(()),
         };

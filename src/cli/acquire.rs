@@ -28,6 +28,9 @@ Examples:
   lockring acquire deploy --wait 30s --json
   lockring acquire staging --no-expiry --owner anna
 
+  # Safe to run again: a second run takes over the lease of the first
+  lockring acquire deploy/staging --owner pipeline-4711 --reclaim --ttl 2h --wait 30m
+
   # Hold multiple locks in one session
   session=$(lockring session open --ttl 1m --json | jq -r .session)
   lockring acquire accounts/7 accounts/9 --session $session
@@ -62,6 +65,13 @@ pub(super) struct Acquire {
     /// Owner name that other clients see
     #[arg(long, conflicts_with = "session", value_parser = Owner::parse)]
     owner: Option<Owner>,
+    /// Take over the lease or the wait of an earlier --reclaim with the same --owner
+    ///
+    /// The new lease has a higher fencing token, and the previous holder may still be running. The
+    /// earlier request must have used the same access token. You can release the lease with
+    /// `lockring release --owner`.
+    #[arg(long, requires = "owner", conflicts_with_all = ["session", "shared", "permits"])]
+    reclaim: bool,
     #[command(flatten)]
     options: CallOptions,
 }
@@ -84,6 +94,7 @@ impl Acquire {
             wait_ms: Some(duration::to_ms(self.wait)),
             max_hold_ms: self.max_hold.map(duration::to_ms),
             value: self.value.clone(),
+            reclaim: self.reclaim.then_some(true),
         };
 
         let client = self.options.client()?;
@@ -105,8 +116,13 @@ impl Acquire {
             duration::format_lifetime(granted.expires_in_ms),
         ];
         print::table("LOCK  MODE  FENCE  SESSION  EXPIRES IN", [row])?;
+        let holder = match self.owner.as_ref().filter(|_| self.reclaim) {
+            Some(owner) => format!("--owner {}", print::shell_word(owner.as_str())),
+            None => format!("--session {session}"),
+        };
+        let name = print::shell_word(name);
         print::message(format_args!(
-            "To release it: lockring release {name} --session {session} --fence {fence}"
+            "To release it: lockring release {name} {holder} --fence {fence}"
         ));
         Ok(())
     }

@@ -1,27 +1,35 @@
 //! `lockring break NAME`
 
 use clap::Args;
-use lockring_client::wire::Reason;
+use lockring_client::wire::{Fence, Reason};
 
 use super::options::CallOptions;
 use super::{duration, print};
 
 /// Force-release a lock without waiting for its holders
 ///
-/// Ends all leases of the lock immediately. The next waiter can acquire the lock before the
-/// previous holders detect that they have lost it. Until they do, only the fencing token protects
-/// against their writes. If you can afford to wait, use `lockring revoke`, which asks the holders
-/// to release the lock first.
+/// Ends one lease, or all leases of the lock, immediately. The next waiter can acquire the lock
+/// before the previous holders detect that they have lost it. Until they do, only the fencing token
+/// protects against their writes. If you can afford to wait, use `lockring revoke`, which asks the
+/// holders to release the lock first.
 ///
 /// After a successful run of `lockring exec --once-per`, the lock is delayed until the next run is
-/// due. Breaking the lock shortens this delay to at most one minute, so that the job can run again.
+/// due. A break without --fence shortens this delay to at most one minute, so that the job can run
+/// again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
-  lockring break db/primary --reason 'node 7 hangs, see ticket 4711'")]
+  lockring break db/primary --fence 41 --reason 'node 7 hangs, see ticket 4711'
+
+Exits with code 4 if the lease with that fencing token has already ended.")]
 pub(super) struct Break {
     /// Lock name
     name: String,
+    /// End only the lease with this fencing token, as shown by `lockring locks` [default: all]
+    ///
+    /// Without this option, the command also ends a lease that was granted after you looked.
+    #[arg(long, value_name = "N")]
+    fence: Option<u64>,
     /// Reason to send to the holders and record in the history
     #[arg(long, value_parser = Reason::parse)]
     reason: Reason,
@@ -32,10 +40,11 @@ pub(super) struct Break {
 impl Break {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let client = self.options.client()?;
-        let broken = client
-            .admin()
-            .break_lock(&self.name, self.reason.as_str())
-            .await?;
+        let (admin, reason) = (client.admin(), self.reason.as_str());
+        let broken = match self.fence.map(Fence::claimed) {
+            Some(fence) => admin.break_lease(&self.name, fence, reason).await?,
+            None => admin.break_lock(&self.name, reason).await?,
+        };
         if self.options.json {
             return print::json(&broken);
         }

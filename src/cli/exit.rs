@@ -67,7 +67,8 @@ pub(super) fn report(result: anyhow::Result<()>, endpoints: Option<&Endpoints>) 
             .take(last.map_or(usize::MAX, |last| last + 1))
             .map(ToString::to_string)
             .collect();
-        print::message(format_args!("lockring: {}", causes.join(": ")));
+        let value = call.map(holder_value).unwrap_or_default();
+        print::message(format_args!("lockring: {}{value}", causes.join(": ")));
     }
     if let (Some(call), Some(endpoints)) = (call, endpoints)
         && let Ok(Some(hint)) = block_on(async { Ok(hint(call, endpoints).await) })
@@ -75,6 +76,17 @@ pub(super) fn report(result: anyhow::Result<()>, endpoints: Option<&Endpoints>) 
         print::message(hint);
     }
     ExitCode::from(code)
+}
+
+/// Returns the value of the lease that caused a rejection, as a clause to append to the error
+/// message. Holders often use the value to say why they have the lock. The result is empty if there
+/// is no such value.
+pub(super) fn holder_value(error: &Error) -> String {
+    let holder = || error.problem()?.holders.as_ref()?.first();
+    let value = holder().and_then(|holder| holder.value.as_ref());
+    value.map_or_else(String::new, |value| {
+        format!("; the holder's value is {value:?}")
+    })
 }
 
 /// The exit code for a failed call to the cluster.
@@ -98,6 +110,8 @@ fn code_of_call(error: &Error) -> u8 {
             | ErrorCode::SessionGone
             | ErrorCode::FenceStale
             | ErrorCode::LeaseEnded
+            | ErrorCode::Superseded
+            | ErrorCode::Revoked
             | ErrorCode::StaleRequest
             | ErrorCode::NotFound
             | ErrorCode::UpgradeIncomplete

@@ -1,5 +1,6 @@
 //! Output: results on standard output, messages on standard error.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::time::Duration;
@@ -31,6 +32,11 @@ pub(super) fn json(value: &impl Serialize) -> anyhow::Result<()> {
 /// Prints a message to standard error, and ignores failures to do so.
 pub(super) fn message(text: impl Display) {
     let _ = write_line(&mut io::stderr(), text);
+}
+
+/// Quotes `text` for a suggested command, if a shell would otherwise split or expand it.
+pub(super) fn shell_word(text: &str) -> Cow<'_, str> {
+    shlex::try_quote(text).unwrap_or(Cow::Borrowed(text))
 }
 
 /// Writes a line with a single call, so that output from other processes is not interleaved with

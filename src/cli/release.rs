@@ -1,7 +1,7 @@
 //! `lockring release NAME`
 
 use clap::Args;
-use lockring_client::wire::{self, Fence, SessionId};
+use lockring_client::wire::{self, Fence, Owner, SessionId};
 
 use super::options::CallOptions;
 use super::print;
@@ -9,8 +9,9 @@ use super::print;
 /// Release a lock
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   lockring release deploy --session $session --fence 41
+  lockring release deploy --owner pipeline-4711 --fence 41
 
 Exits with code 4 if the lease had already ended. In that case, another client may have held the
 lock in the meantime.")]
@@ -19,10 +20,16 @@ pub(super) struct Release {
     name: String,
     /// Session that holds the lock
     #[arg(long, value_name = "ID", value_parser = SessionId::parse)]
-    session: SessionId,
+    #[arg(requires = "fence", required_unless_present = "owner")]
+    session: Option<SessionId>,
+    /// Owner of a lease that was acquired with `lockring acquire --reclaim`
+    #[arg(long, value_parser = Owner::parse, conflicts_with = "session")]
+    owner: Option<Owner>,
     /// Fencing token of the lease
+    ///
+    /// If you omit this option with --owner, a late release ends a newer lease of that owner.
     #[arg(long, value_name = "N")]
-    fence: u64,
+    fence: Option<u64>,
     #[command(flatten)]
     options: CallOptions,
 }
@@ -31,7 +38,8 @@ impl Release {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let request = wire::Release {
             session: self.session,
-            fence: Fence::claimed(self.fence),
+            owner: self.owner,
+            fence: self.fence.map(Fence::claimed),
             once_per_ms: None,
         };
         let client = self.options.client()?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use lockring_client::wire::Reason;
+use lockring_client::wire::{Fence, Reason};
 
 use super::options::CallOptions;
 use super::{duration, print};
@@ -20,7 +20,9 @@ use super::{duration, print};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
-  lockring revoke db/primary --reason 'maintenance of node 7' --within 1m")]
+  lockring revoke db/primary --fence 41 --reason 'maintenance of node 7' --within 1m
+
+Exits with code 4 if the lease with that fencing token has already ended.")]
 pub(super) struct Revoke {
     /// Lock name
     name: String,
@@ -31,6 +33,9 @@ pub(super) struct Revoke {
 /// The options of a request to release a lock, or to resign as the leader of an election.
 #[derive(Debug, Args)]
 pub(super) struct RevokeRequest {
+    /// Revoke only the lease with this fencing token [default: all leases]
+    #[arg(long, value_name = "N")]
+    fence: Option<u64>,
     /// Reason to send to the holder and record in the history
     #[arg(long, value_parser = Reason::parse)]
     reason: Reason,
@@ -60,12 +65,12 @@ impl RevokeRequest {
         requested_message: &str,
         not_held_message: &str,
     ) -> anyhow::Result<()> {
-        let revoking = self
-            .options
-            .client()?
-            .admin()
-            .revoke_lock(name, self.reason.as_str(), self.within)
-            .await?;
+        let client = self.options.client()?;
+        let (admin, reason) = (client.admin(), self.reason.as_str());
+        let revoking = match self.fence.map(Fence::claimed) {
+            Some(fence) => admin.revoke_lease(name, fence, reason, self.within).await?,
+            None => admin.revoke_lock(name, reason, self.within).await?,
+        };
 
         if self.options.json {
             return print::json(&revoking);
@@ -77,10 +82,13 @@ impl RevokeRequest {
         let within = duration::format(revoking.deadline_in_ms);
         print::line(format_args!("{requested_message} within {within}"))?;
         if revoking.deadline_in_ms > duration::to_ms(self.within) {
+            let name = print::shell_word(name);
+            let fence = self.fence.map_or("FENCE".into(), |fence| fence.to_string());
             print::message(format_args!(
                 "The deadline is later than requested, because an unreachable holder may keep \
                  using the lock until then. To end the lease immediately, run `lockring break \
-                 {name}`, at the risk that two clients use the lock at the same time."
+                 {name} --fence {fence} --reason REASON`, at the risk that two clients use the \
+                 lock at the same time."
             ));
         }
         if revoking.without_expiry > 0 {

@@ -21,13 +21,13 @@ use super::leadership::Leadership;
 use super::log::applier::{AppliedState, Raft};
 use super::log::snapshot::SnapshotStore;
 use super::log::store::LogStore;
-use super::members::level::OldestMember;
 use super::net::health::PeerState;
 use super::net::links::{Links, RequestHandler};
 use super::raft::Member;
 use super::settings::RaftSettings;
 use super::status::{
-    AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberStatus, NodeReport, ReplicaMetrics, Role,
+    AppliedEvents, ClusterStatus, Fatal, JoinStatus, MemberStatus, NodeReport, OldestMember,
+    ReplicaMetrics, Role,
 };
 use super::tasks::{DedicatedThread, Tasks};
 use super::wire::{self, ReadIndex};

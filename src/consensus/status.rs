@@ -109,6 +109,14 @@ pub enum ProposeError {
     },
 }
 
+/// The member that supports the lowest feature level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct OldestMember {
+    /// The highest level that the member supports, or `None` if the member is unreachable.
+    pub(super) level: Option<u8>,
+    pub(super) id: NodeId,
+}
+
 /// The events of one applied entry, for subscribers.
 #[derive(Clone, Debug)]
 pub struct AppliedEvents {

@@ -2,7 +2,9 @@
 
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
-use lockring_core::{Acquire, AcquireAll, Acquirer, LockName, Op, Outcome, QueuedRequest, limits};
+use lockring_core::{
+    Acquire, AcquireAll, Acquirer, LockName, Mode, Op, Outcome, QueuedRequest, limits,
+};
 use tokio::time::Instant;
 
 use super::check::{text, within};
@@ -29,6 +31,13 @@ use crate::service::{AcquireOutcome, outcome};
 /// in the lock's queue instead. The queue is first in, first out (FIFO) and survives the failure of
 /// any node. A single request can block for up to 25 seconds. Closing the connection cancels the
 /// request, so use an HTTP timeout of at least 30 seconds.
+///
+/// With `reclaim`, the request replaces a lease that was also acquired with `reclaim`, by the same
+/// access token and `owner`. The new lease has a new session, a higher fencing token and a new TTL,
+/// but keeps the earlier maximum hold time. The previous holder may still be running. The
+/// replacement is not undone if you close the connection. If the owner has a queued request
+/// instead, a request that waits takes its position, and the earlier request fails with
+/// `superseded`.
 ///
 /// If the node shuts down or loses contact with the other nodes, a queued request with an
 /// `Idempotency-Key` fails with `indeterminate` but keeps its position. Retry the request on
@@ -60,6 +69,7 @@ pub(super) async fn acquire(
     Path(lock): Path<LockName>,
     Json(body): Json<wire::Acquire>,
 ) -> Result<Success, ApiError> {
+    let reclaim = validate_reclaim(&body)?;
     let by = match body.session {
         Some(session) => {
             // These fields describe a new session, so they conflict with `session`.
@@ -84,6 +94,7 @@ pub(super) async fn acquire(
         wait_ms: validate_wait_ms(body.wait_ms)?,
         max_hold_ms: within("max_hold_ms", body.max_hold_ms, 1..=limits::HOLD_MS_MAX)?,
         value: text("value", body.value, limits::VALUE_BYTES_MAX)?,
+        reclaim,
     };
 
     let response = caller.acquire(key, acquire, polling).await?;
@@ -169,6 +180,35 @@ pub(super) async fn acquire_all(
             replayed,
         }
     }))
+}
+
+/// Returns whether the request reclaims, and checks that its other fields allow this.
+fn validate_reclaim(body: &wire::Acquire) -> Result<bool, ApiError> {
+    if body.reclaim != Some(true) {
+        return Ok(false);
+    }
+    if body.session.is_some() {
+        return Err(ApiError::invalid(
+            "reclaim",
+            true,
+            "omitted if `session` is given",
+        ));
+    }
+    if body
+        .owner
+        .as_ref()
+        .is_none_or(|owner| owner.as_str().is_empty())
+    {
+        return Err(ApiError::invalid("owner", "", "given if `reclaim` is true"));
+    }
+    match body.mode.unwrap_or_default() {
+        Mode::Exclusive => Ok(true),
+        mode => Err(ApiError::invalid(
+            "mode",
+            mode,
+            "`exclusive` if `reclaim` is true",
+        )),
+    }
 }
 
 /// Validates `wait_ms`. The default is 0, which means that the request does not wait.

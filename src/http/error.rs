@@ -10,7 +10,7 @@ use axum::http::header::{CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use lockring_client::wire::{self, ErrorCode, Problem};
-use lockring_core::{ClusterTime, Fence, Holder, Refusal, RingRefusal, limits};
+use lockring_core::{ClusterTime, Fence, Holder, LockName, Refusal, RingRefusal, limits};
 
 use super::success::{PROBLEM, REVISION, Success, to_json};
 use super::views::holder;
@@ -247,18 +247,22 @@ pub fn code_of(refusal: &Refusal) -> ErrorCode {
 fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
     let to_wire = |holders: Vec<_>| Some(holders.into_iter().map(|row| holder(row, now)).collect());
     match refusal {
-        Refusal::Held { holders, queue, .. } => {
-            ErrorResponse::new(ErrorCode::Held, held_by(&holders)).with_fields(|problem| {
-                problem.holders = to_wire(holders);
-                problem.queue = Some(queue);
-            })
-        }
+        Refusal::Held {
+            lock,
+            holders,
+            queue,
+        } => ErrorResponse::new(ErrorCode::Held, held_by(&lock, &holders)).with_fields(|problem| {
+            problem.holders = to_wire(holders);
+            problem.queue = Some(queue);
+        }),
         Refusal::WaitTimeout {
-            holders, position, ..
+            lock,
+            holders,
+            position,
         } => {
             let detail = format!(
                 "{}; requests ahead in the queue: {position}",
-                held_by(&holders)
+                held_by(&lock, &holders)
             );
             ErrorResponse::new(ErrorCode::WaitTimeout, detail).with_fields(|problem| {
                 problem.holders = to_wire(holders);
@@ -302,6 +306,17 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
                  ended; to acquire the lock again, send a new request with a new Idempotency-Key"
             ),
         ),
+        Refusal::Superseded { lock } => ErrorResponse::new(
+            ErrorCode::Superseded,
+            format!("a later request of the same owner has taken over the wait for `{lock}`"),
+        ),
+        Refusal::Revoked { lock } => ErrorResponse::new(
+            ErrorCode::Revoked,
+            format!(
+                "cannot reclaim `{lock}`, because an operator has revoked the lease; release it, \
+                 or wait until it has ended"
+            ),
+        ),
         Refusal::KeyChanged { lock } => {
             ErrorResponse::new(ErrorCode::Held, format!("another client modified `{lock}`"))
         }
@@ -328,8 +343,8 @@ fn fence_stale(highest_fence: Option<Fence>) -> ErrorResponse {
     let detail = match highest_fence {
         Some(fence) => {
             format!(
-                "the caller does not hold the lock with this fencing token; the highest token is \
-                 {fence}"
+                "the lease has ended or belongs to another client; the lock's highest fencing \
+                 token is {fence}"
             )
         }
         None => "the lock is not held".to_owned(),
@@ -339,11 +354,11 @@ fn fence_stale(highest_fence: Option<Fence>) -> ErrorResponse {
 }
 
 /// Describes the holders of a lock for an error message. Only the first holder is identified.
-fn held_by(holders: &[Holder]) -> String {
+fn held_by(lock: &LockName, holders: &[Holder]) -> String {
     match holders {
         // A lock without holders can be unavailable because it is delayed, or because it has
         // waiters that have only just expired.
-        [] => "no session holds the lock".to_owned(),
+        [] => format!("no session holds `{lock}`"),
         [holder, others @ ..] => {
             let more = match others.len() {
                 0 => String::new(),
@@ -353,7 +368,10 @@ fn held_by(holders: &[Holder]) -> String {
                 "" => String::new(),
                 owner => format!(" (owner {owner})"),
             };
-            format!("held by session {}{owner}{more}", holder.session.short())
+            format!(
+                "`{lock}` is held by session {}{owner}{more}",
+                holder.session.short()
+            )
         }
     }
 }

@@ -33,13 +33,14 @@ errors! {
     SessionReadErrors: SessionGone Unready;
     LeaseReadErrors: FenceStale Unready;
     WriteErrors: Unready Indeterminate;
-    OperatorErrors: UpgradeIncomplete Unready Indeterminate;
+    OperatorErrors: FenceStale UpgradeIncomplete Unready Indeterminate;
     SessionWriteErrors: SessionGone Unready Indeterminate;
     CloseErrors: SessionGone NotFound Unready Indeterminate;
-    AcquireErrors: Held ModeConflict Delayed WaitTimeout LeaseEnded SessionGone Unready
-        Indeterminate;
+    AcquireErrors: Held ModeConflict Delayed WaitTimeout LeaseEnded Superseded Revoked SessionGone
+        UpgradeIncomplete Unready Indeterminate;
     AcquireAllErrors: Held ModeConflict Delayed LeaseEnded SessionGone Unready
         Indeterminate;
+    ReleaseErrors: FenceStale SessionGone UpgradeIncomplete Unready Indeterminate;
     LeaseWriteErrors: FenceStale SessionGone Unready Indeterminate;
     ClusterChangeErrors: NotFound Unready Indeterminate;
     MemberChangeErrors: NotFound FenceStale Unready Indeterminate;

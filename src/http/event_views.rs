@@ -154,6 +154,7 @@ fn describe_lease_end(end: &LeaseEnd) -> (EventKind, LeaseEndCause, Option<&Reas
         LeaseEnd::Broken { reason } => (Cause::Broken, Some(reason)),
         LeaseEnd::Revoked { reason } => (Cause::Revoked, Some(reason)),
         LeaseEnd::Replaced => (Cause::Replaced, None),
+        LeaseEnd::Reclaimed => (Cause::Reclaimed, None),
     };
     #[deny(clippy::wildcard_enum_match_arm)]
     let kind = match cause {
@@ -161,7 +162,9 @@ fn describe_lease_end(end: &LeaseEnd) -> (EventKind, LeaseEndCause, Option<&Reas
         Cause::Expired | Cause::GaveUp | Cause::Died | Cause::MaxHold => EventKind::Expired,
         Cause::EndedByOperator | Cause::Broken => EventKind::Broken,
         Cause::Revoked => EventKind::Revoked,
-        Cause::Replaced => EventKind::Changed,
+        // The other leases of a reclaimed session end without a successor.
+        Cause::Reclaimed if *end != LeaseEnd::Reclaimed => EventKind::Broken,
+        Cause::Replaced | Cause::Reclaimed => EventKind::Changed,
         Cause::Other => EventKind::Other,
         _ => unreachable!("clippy checks that all variants are listed"),
     };

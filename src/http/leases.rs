@@ -1,7 +1,9 @@
 //! Handlers that modify or end leases.
 
 use lockring_client::wire::{self, route};
-use lockring_core::{Break, ClusterTime, LockName, Op, Outcome, Release, Revoke, SetValue, limits};
+use lockring_core::{
+    Break, ClusterTime, LockName, Op, Outcome, Release, ReleaseByOwner, Revoke, SetValue, limits,
+};
 
 use super::check::{text, within};
 use super::error::ApiError;
@@ -15,12 +17,15 @@ use crate::service::outcome;
 ///
 /// Releases (unlocks) a lock. The same write grants the lock to the next request in the queue,
 /// unless you delay the lock with `once_per_ms`.
+///
+/// Identify the lease by `session` and `fence`. If it was acquired with `reclaim`, you can send
+/// `owner` instead of `session`.
 #[utoipa::path(
     post, path = route::LOCK_RELEASE, tag = "locks",
     params(RequestKey), request_body = wire::Release,
     responses(
         (status = 200, body = wire::Released, description = "The lock was released."),
-        error_sets::LeaseWriteErrors
+        error_sets::ReleaseErrors
     ),
 )]
 pub(super) async fn release(
@@ -29,13 +34,31 @@ pub(super) async fn release(
     Path(lock): Path<LockName>,
     Json(body): Json<wire::Release>,
 ) -> Result<Success, ApiError> {
-    let op = Op::Release(Release {
-        session: body.session,
-        lock,
-        fence: body.fence,
-        once_per_ms: within("once_per_ms", body.once_per_ms, 1..=limits::ONCE_PER_MS_MAX)?
-            .unwrap_or(0),
-    });
+    let once_per_ms =
+        within("once_per_ms", body.once_per_ms, 1..=limits::ONCE_PER_MS_MAX)?.unwrap_or(0);
+    let op = match (body.session, body.owner) {
+        (Some(session), None) => Op::Release(Release {
+            session,
+            lock,
+            fence: body.fence.ok_or_else(|| ApiError::missing("fence"))?,
+            once_per_ms,
+        }),
+        (None, Some(owner)) => Op::ReleaseByOwner(ReleaseByOwner {
+            token_id: caller.tenant.token_id().unwrap_or_default(),
+            owner,
+            lock,
+            fence: body.fence,
+            once_per_ms,
+        }),
+        (Some(_), Some(owner)) => {
+            return Err(ApiError::invalid(
+                "owner",
+                owner,
+                "omitted if `session` is given",
+            ));
+        }
+        (None, None) => return Err(ApiError::missing("session")),
+    };
     let extract = outcome!(Outcome::Released => true);
     let response = caller.commit(key, op, extract).await?;
     Ok(Success::render(response, |released, replayed| {
@@ -78,7 +101,8 @@ pub(super) async fn set_value(
 /// Revoke a lock
 ///
 /// Asks the holders to release a lock by a deadline. Status 200 does not mean that the lock is
-/// free. `deadline_in_ms` reports when the last lease will end.
+/// free. `deadline_in_ms` reports when the last lease will end. With `fence`, only that lease is
+/// revoked.
 ///
 /// The holders receive a `revoke_requested` event with the reason and the deadline. Their renewal
 /// responses contain the same information. The cluster ends any lease that is still held at the
@@ -108,6 +132,7 @@ pub(super) async fn revoke(
         lock,
         reason: caller.tenant.recorded_reason(body.reason),
         deadline_ms: body.deadline_ms,
+        fence: body.fence,
     });
     let extract = outcome!(Outcome::Revoking { deadline, leases, without_expiry } =>
         (deadline, leases, without_expiry));
@@ -123,16 +148,17 @@ pub(super) async fn revoke(
 
 /// Break a lock
 ///
-/// Ends all leases of a lock immediately (force unlock), so that the next client can acquire the
-/// lock.
+/// Ends the leases of a lock immediately (force unlock), so that the next client can acquire the
+/// lock. Send the `fence` of the lease that you have seen. Otherwise, the request ends all leases,
+/// including a lease that has been granted in the meantime.
 ///
 /// The previous holders receive a `lost` event, but they may continue to use the lock until the
 /// event arrives or until their sessions would have expired. Only fencing tokens protect your data
 /// from their writes. To prevent two clients from using the lock concurrently, revoke the lock
 /// instead.
 ///
-/// If the lock is delayed by `once_per_ms`, breaking it shortens the remaining delay to at most one
-/// minute.
+/// If the lock is delayed by `once_per_ms`, a break without `fence` shortens the remaining delay to
+/// at most one minute.
 #[utoipa::path(
     post, path = route::LOCK_BREAK, tag = "operate", operation_id = "break",
     params(RequestKey), request_body = wire::Break,
@@ -150,6 +176,7 @@ pub(super) async fn break_lock(
     let op = Op::Break(Break {
         lock,
         reason: caller.tenant.recorded_reason(body.reason),
+        fence: body.fence,
     });
     let extract = outcome!(Outcome::Broken { leases } => leases);
     let response = caller.commit(key, op, extract).await?;

@@ -330,6 +330,9 @@ impl Lease {
             Cause::Broken => "lost the lock: an operator broke it",
             Cause::EndedByOperator => "lost the lock: an operator terminated its session",
             Cause::Replaced => "lost the lock: a Redis client changed the key's value",
+            Cause::Reclaimed => {
+                "lost the lock: a later request with the same owner reclaimed its session"
+            }
             Cause::Other => "lost the lock",
             _ => unreachable!("clippy checks that all variants are listed"),
         };

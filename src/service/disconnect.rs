@@ -63,10 +63,11 @@ impl Service {
 /// lease must be kept.
 ///
 /// The lease is released only if it is known to be new: the call opened a session for the lease,
-/// and has no idempotency key. An existing session may have held the lease before the call.
+/// and has no idempotency key. An existing session may have held the lease before the call. A lease
+/// that has replaced a reclaimed lease is not new either, because its owner already held the lock.
 fn release_op(acquire: Acquire, grant: &Grant, client: ClientKind) -> Option<Op> {
-    let is_new = matches!(acquire.by, Acquirer::OneLease(_)) && client == ClientKind::WithoutKey;
-    is_new.then_some(Op::Release(Release {
+    let is_new = matches!(acquire.by, Acquirer::OneLease(_)) && !grant.has_replaced;
+    (is_new && client == ClientKind::WithoutKey).then_some(Op::Release(Release {
         session: grant.session,
         lock: acquire.lock,
         fence: grant.fence,

@@ -113,15 +113,15 @@ impl Inbox {
 }
 
 impl Waiter<'_> {
-    /// Waits for a notification with a revision after `since`. Returns `None` if a notification may
-    /// have been missed.
+    /// Waits for a notification with the revision `since` or a later one. Returns `None` if a
+    /// notification may have been missed.
     ///
     /// This method is cancel-safe: a notification remains in the inbox until it is returned.
     pub(super) async fn notice(&self, since: u64) -> Option<WaitEnd> {
         loop {
             {
                 let Notices { unread, missed } = &mut *self.inbox.notices.lock();
-                unread.retain(|notice| notice.revision > since);
+                unread.retain(|notice| notice.revision >= since);
                 if !unread.is_empty() {
                     return Some(unread.remove(0));
                 }

@@ -195,8 +195,9 @@ impl Acquisition {
         };
 
         let body = to_json(&Release {
-            session: acquired.session,
-            fence: lease.fence,
+            session: Some(acquired.session),
+            owner: None,
+            fence: Some(lease.fence),
             once_per_ms: once_per.map(millis),
         });
         let transport = self.transport();

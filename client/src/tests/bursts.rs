@@ -16,9 +16,9 @@ fn releases(client: &Client, count: u64) -> JoinSet<Result<Released, Error>> {
     let release = |number| {
         let client = client.clone();
         let release = Release {
-            session: SessionId::from_bits(7),
-            fence: Fence::claimed(number),
-            once_per_ms: None,
+            session: Some(SessionId::from_bits(7)),
+            fence: Some(Fence::claimed(number)),
+            ..Release::default()
         };
         async move { client.release_lock("db", &release).await }
     };

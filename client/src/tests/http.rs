@@ -122,14 +122,15 @@ impl Request {
                     wait_ms: acquire.wait_ms.unwrap(),
                     max_hold_ms: acquire.max_hold_ms,
                     value: String::new(),
+                    reclaim: false,
                 })
             }
             ("POST", ["locks", lock, "release"]) => {
                 let release: wire::Release = self.body();
                 Op::Release(Release {
-                    session: release.session,
+                    session: release.session.unwrap(),
                     lock: name(lock),
-                    fence: release.fence,
+                    fence: release.fence.unwrap(),
                     once_per_ms: release.once_per_ms.unwrap_or(0),
                 })
             }

@@ -72,6 +72,7 @@ async fn another_lease_of_the_session_neither_causes_nor_hides_a_loss() {
             wait_ms: 0,
             max_hold_ms: None,
             value: String::new(),
+            reclaim: false,
         }));
     };
     acquire("other");

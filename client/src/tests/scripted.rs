@@ -124,13 +124,18 @@ pub(super) fn revoke() {
         lock,
         reason,
         deadline_ms: 0,
+        fence: None,
     }));
 }
 
 pub(super) fn break_lock() {
     let lock = LockName::parse("db").unwrap();
     let reason = Reason::parse("why").unwrap();
-    apply(Op::Break(Break { lock, reason }));
+    apply(Op::Break(Break {
+        lock,
+        reason,
+        fence: None,
+    }));
 }
 
 /// Terminates all sessions that hold no lock, as an operator would.

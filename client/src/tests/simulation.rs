@@ -332,6 +332,7 @@ impl Simulation {
                 lock: lock(),
                 reason: Reason::parse("test").unwrap(),
                 deadline_ms: self.rng.between(0, 1_000),
+                fence: None,
             });
             let (reply, _) = self.cluster.apply(self.now, None, op);
             if let Outcome::Revoking { leases, .. } = reply.outcome {

@@ -51,6 +51,12 @@ pub struct Acquire {
     /// see the value. At most 1 KiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
+    /// If `true`, the request replaces the lease or the queued request of an earlier request that
+    /// also set `reclaim`, with the same access token and `owner`. If there is none, the request is
+    /// an ordinary acquire. Requires `owner` and the exclusive mode, and is not allowed together
+    /// with `session`. Default: `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reclaim: Option<bool>,
 }
 
 /// Body of `POST /v1/acquire`, which atomically acquires either all of the listed locks or none.

@@ -125,13 +125,21 @@ error_codes! {
     /// The `cause` field gives the reason.
     SessionGone: "session_gone", 410, NoEffect, Never, "the session does not exist or has ended";
     /// The fencing token does not match a current lease of the lock, or the lease belongs to a
-    /// different session. For a ring request, the error means that the member has rejoined with a
-    /// different session.
+    /// different session or owner. For a ring request, the error means that the member has rejoined
+    /// with a different session.
     FenceStale: "fence_stale", 412, NoEffect, Never, "the fencing token is stale";
     /// This request or an earlier attempt of it was granted a lease, but the lease has since ended,
     /// and another client may now hold the lock. If the request acquired multiple locks, the
     /// session may still hold the remaining locks.
     LeaseEnded: "lease_ended", 409, Unknown, Never, "the granted lease has ended";
+    /// The request was waiting for a lock, and a later request with `reclaim` and the same owner
+    /// has taken its position in the queue. Do not send a new request, because it would replace the
+    /// later one.
+    Superseded: "superseded", 409, NoEffect, Never,
+        "a later request of the same owner has taken over";
+    /// The request has `reclaim` set, but an operator has revoked the owner's lease. Release the
+    /// lease, or wait until it has ended.
+    Revoked: "revoked", 409, NoEffect, Never, "a revoked lease cannot be reclaimed";
     /// The request is older than the cluster's idempotency window, so the cluster cannot tell
     /// whether it is a retry. This attempt had no effect, but an earlier attempt may have taken
     /// effect.

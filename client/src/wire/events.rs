@@ -94,10 +94,11 @@ pub struct Event {
 /// - `expired`: the holder lost the lease because its session expired, the lease reached
 ///   `max_hold_ms`, the holder's process died, or the client abandoned the session. The event's
 ///   `cause` field distinguishes these cases.
-/// - `broken`: an operator broke the lock or terminated the holder's session.
+/// - `broken`: an operator broke the lock or terminated the holder's session, or the session ended
+///   because another of its leases was reclaimed.
 /// - `revoked`: a revoked lease ended because the holder did not release it by the deadline.
-/// - `changed`: a lease ended because a Redis client changed the value of the Redis key. A
-///   `granted` event for the new lease follows.
+/// - `changed`: a lease ended because its owner reclaimed the lock, or because a Redis client
+///   changed the value of the Redis key. A `granted` event for the new lease follows.
 /// - `revoke_requested`: an operator revoked a lease, which asks the holder to release the lock.
 /// - `value_set`: a holder changed its lease value.
 /// - `wait_ended`: a request left the queue without acquiring the lock.
@@ -139,6 +140,7 @@ pub enum EventKind {
 /// - `broken`: an operator broke the lock.
 /// - `revoked`: an operator revoked the lease, and the holder did not release it by the deadline.
 /// - `replaced`: a Redis client changed the value of the Redis key, so the lock has a new holder.
+/// - `reclaimed`: a later acquire request with `reclaim` and the same owner replaced the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -155,6 +157,7 @@ pub enum LeaseEndCause {
     Revoked,
     Replaced,
     GaveUp,
+    Reclaimed,
     /// A value that this version of the client does not recognize. Servers never send it.
     #[serde(other)]
     Other,
@@ -385,6 +388,7 @@ impl LeaseEndCause {
             Self::Broken => "broken by an operator",
             Self::Revoked => "not released by the revocation deadline",
             Self::Replaced => "key overwritten with a different value",
+            Self::Reclaimed => "reclaimed by its owner",
             Self::Other => "unknown cause",
         }
     }
@@ -400,6 +404,7 @@ impl From<SessionEndCause> for LeaseEndCause {
             SessionEndCause::GaveUp => Self::GaveUp,
             SessionEndCause::Died => Self::Died,
             SessionEndCause::EndedByOperator => Self::EndedByOperator,
+            SessionEndCause::Reclaimed => Self::Reclaimed,
             _ => Self::Other,
         }
     }

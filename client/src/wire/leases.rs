@@ -1,18 +1,25 @@
 //! Requests that change existing leases. Holders release locks and set lease values. Operators
 //! revoke and break locks.
 
-use lockring_core::{Fence, Reason, SessionId};
+use lockring_core::{Fence, Owner, Reason, SessionId};
 use serde::{Deserialize, Serialize};
 
-/// Body of `POST /v1/locks/{name}/release`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Body of `POST /v1/locks/{name}/release`. Exactly one of `session` and `owner` is required.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Release {
     /// ID of the session that holds the lock.
-    pub session: SessionId,
-    /// Fencing token of the lease.
-    pub fence: Fence,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<SessionId>,
+    /// Owner label of a lease that was acquired with `reclaim` and with the same access token. No
+    /// other lease can be released by its owner label.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
+    /// Fencing token of the lease. Required with `session`. If you omit it with `owner`, a delayed
+    /// request can release a newer lease of that owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
     /// Period in milliseconds for a job that should run once per period, at most 366 days. The lock
     /// is delayed, and cannot be acquired again, until this time has elapsed since the lease was
     /// granted. Omit the field if the job failed, so that the job can be retried immediately. If
@@ -70,6 +77,10 @@ pub struct Revoke {
     /// Because a holder might not receive the request, a lease does not end before its session
     /// would have expired without another renewal.
     pub deadline_ms: u64,
+    /// Fencing token of the lease to revoke. If that lease has ended, the request fails with
+    /// `fence_stale`. Default: revoke all leases of the lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
 }
 
 /// Response to a revocation. The holders have been asked to release the lock.
@@ -99,6 +110,10 @@ pub struct Revoking {
 pub struct Break {
     /// Reason for breaking the lock. It is sent to the holders and recorded in the lock's history.
     pub reason: Reason,
+    /// Fencing token of the lease to end. If that lease has already ended, the request fails with
+    /// `fence_stale`. Default: end all leases of the lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
 }
 
 /// Response to a request that broke a lock.

@@ -57,9 +57,9 @@ async fn release_many(client: &Client) -> Vec<Result<Released, Error>> {
         let client = client.clone();
         async move {
             let release = Release {
-                session: SessionId::from_bits(7),
-                fence: Fence::claimed(number),
-                once_per_ms: None,
+                session: Some(SessionId::from_bits(7)),
+                fence: Some(Fence::claimed(number)),
+                ..Release::default()
             };
             client
                 .release_lock(&format!("lock-{number}"), &release)

@@ -453,9 +453,9 @@ async fn error_says_whether_the_request_may_have_had_an_effect() {
             .unwrap()
     };
     let release = Release {
-        session: SessionId::from_bits(7),
-        fence: Fence::claimed(9),
-        once_per_ms: None,
+        session: Some(SessionId::from_bits(7)),
+        fence: Some(Fence::claimed(9)),
+        ..Release::default()
     };
     // A call usually fails before its deadline, when there is no time left for another backoff.
     // If the deadline interrupts an attempt instead, the client cannot rule out an effect.

@@ -1,7 +1,6 @@
 //! Acquires a lock, or queues a request for it.
 
 use super::*;
-use crate::machine::Admission;
 
 /// Acquires a lock.
 ///
@@ -24,6 +23,13 @@ pub struct Acquire {
     /// The value to attach to the lease, at most [`limits::VALUE_BYTES_MAX`] bytes. An empty string
     /// means no value.
     pub value: String,
+    /// Whether the new session is *reclaimable*, and replaces the reclaimable session that has the
+    /// same lock, access token and owner label. Applies only to an exclusive lease for
+    /// [`Acquirer::OneLease`].
+    ///
+    /// If the earlier session holds the lock, the new lease replaces its lease without waiting, and
+    /// keeps its maximum hold time. If it waits, the new request takes its position in the queue.
+    pub reclaim: bool,
 }
 
 /// The session that acquires a lock.
@@ -59,7 +65,7 @@ impl Operation for Acquire {
             cost,
             is_high_priority: false,
             dedup,
-            level: 0,
+            level: if self.reclaim { 1 } else { 0 },
         }
     }
 
@@ -71,6 +77,12 @@ impl Operation for Acquire {
         )?;
 
         let lock = &self.lock;
+        if let Some(new) = self.reclaimer()
+            && let Some(old) = self.predecessor(machine, new)
+        {
+            return self.replace(machine, old, new);
+        }
+
         let id = match &self.by {
             Acquirer::Session(id) => {
                 if let Some(outcome) = self.acquire_again(machine, *id)? {
@@ -91,19 +103,11 @@ impl Operation for Acquire {
             machine.check_grant(lock, self.mode)?;
         }
 
-        let wait_until = machine.wait_deadline(self.wait_ms);
         if let Acquirer::OneLease(new) = &self.by {
-            match admission {
-                Admission::Grant => {
-                    let expires_at = machine.clock.plus_ms(new.ttl.ms());
-                    machine.start_session(new, expires_at, State::Holding(lock.clone()));
-                }
-                Admission::Enqueue => {
-                    machine.start_session(new, wait_until, State::Waiting(lock.clone()));
-                }
-            }
+            self.start_session(machine, new, admission);
         }
 
+        let wait_until = machine.wait_deadline(self.wait_ms);
         let spec = spec_of(self.mode, self.max_hold_ms, &self.value);
         Ok(match admission {
             Admission::Grant => Outcome::Granted(machine.grant(id, lock, spec)),
@@ -113,6 +117,23 @@ impl Operation for Acquire {
 }
 
 impl Acquire {
+    /// Opens the single-lease session for a lease or a waiter.
+    pub(super) fn start_session(
+        &self,
+        machine: &mut Machine,
+        new: &NewSession,
+        admission: Admission,
+    ) {
+        let lock = self.lock.clone();
+        let (expires_at, state) = match admission {
+            Admission::Grant => (machine.clock.plus_ms(new.ttl.ms()), State::Holding(lock)),
+            Admission::Enqueue => (machine.wait_deadline(self.wait_ms), State::Waiting(lock)),
+        };
+        let mut session = Session::new(new, expires_at, state);
+        session.is_reclaimable = self.reclaimer().is_some();
+        machine.start_session(new.session, session);
+    }
+
     /// Rejects the request if the new lease or waiter would exceed a quota or the limit on stored
     /// bytes.
     fn check_usage(&self, machine: &Machine, admission: Admission) -> Result<(), Refusal> {
@@ -123,7 +144,10 @@ impl Acquire {
         match &self.by {
             Acquirer::Session(id) => machine.check_usage(machine.expect_token_id(*id), added),
             Acquirer::OneLease(new) => {
-                let session = Usage::session(&new.owner, Some(&self.lock));
+                let mut session = Usage::session(&new.owner, Some(&self.lock));
+                if self.reclaimer().is_some() {
+                    session = session + Usage::reclaimable(&self.lock);
+                }
                 machine.check_usage(new.token_id, added + session)
             }
         }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Ends all leases of a lock immediately, on behalf of an operator.
+/// Ends the leases of a lock immediately, on behalf of an operator.
 ///
 /// If the lock is delayed by a once-per period, the remaining delay is shortened to at most
 /// [`limits::LOCK_DELAY_MS_MAX`], so that the job can run again soon.
@@ -16,6 +16,9 @@ pub struct Break {
     pub lock: LockName,
     /// The operator's reason.
     pub reason: Reason,
+    /// If set, only the lease with this fencing token is affected, and the request is rejected if
+    /// the lock does not have that lease. Such a break never shortens a delay.
+    pub fence: Option<Fence>,
 }
 
 impl Operation for Break {
@@ -26,12 +29,12 @@ impl Operation for Break {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Exact,
-            level: 0,
+            level: if self.fence.is_some() { 1 } else { 0 },
         }
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        let fences = machine.fences(&self.lock);
+        let fences = machine.select_leases(&self.lock, self.fence)?;
         for fence in &fences {
             let reason = self.reason.clone();
             machine.end_lease(&self.lock, *fence, LeaseEnd::Broken { reason });
@@ -39,7 +42,8 @@ impl Operation for Break {
 
         let latest = machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX);
         let delay = machine.locks.get(&self.lock).and_then(Lock::delay);
-        if let Some(mut delay) = delay.filter(|delay| delay.until > latest) {
+        if let Some(mut delay) = delay.filter(|delay| delay.until > latest && self.fence.is_none())
+        {
             delay.until = latest;
             delay.cause = crate::DelayCause::Broken;
             machine.set_delay(&self.lock, Some(delay));

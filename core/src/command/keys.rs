@@ -237,7 +237,8 @@ impl Operation for Keys {
                     let ttl = ttl.unwrap_or(Ttl::NEVER);
                     let new = self.new_session(nth, ttl);
                     let expires_at = machine.clock.plus_ms(ttl.ms());
-                    machine.start_session(&new, expires_at, State::Key(lock.clone()));
+                    let session = Session::new(&new, expires_at, State::Key(lock.clone()));
+                    machine.start_session(new.session, session);
                     let spec = spec_of(Mode::Exclusive, None, value);
                     machine.grant(new.session, lock, spec);
                 }
@@ -254,7 +255,12 @@ impl Operation for Keys {
                     let reason = reason.clone();
                     // `Break` never returns a rejection, so this cannot leave the transaction half
                     // applied.
-                    Break { lock, reason }.run(machine)?;
+                    Break {
+                        lock,
+                        reason,
+                        fence: None,
+                    }
+                    .run(machine)?;
                 }
             }
         }

@@ -18,7 +18,7 @@ impl Operation for NewSession {
         machine.check_new_session(self)?;
         machine.check_usage(self.token_id, Usage::session(&self.owner, None))?;
         let expires_at = machine.clock.plus_ms(self.ttl.ms());
-        machine.start_session(self, expires_at, State::Open);
+        machine.start_session(self.session, Session::new(self, expires_at, State::Open));
         Ok(Outcome::Opened {
             session: self.session,
             ttl: self.ttl,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Revokes all leases of a lock on behalf of an operator. The holders are asked to release their
+/// Revokes the leases of a lock on behalf of an operator. The holders are asked to release their
 /// leases, and any remaining leases end at the deadline.
 ///
 /// A lease must not end while its holder may still consider it valid. The holder may miss the
@@ -23,6 +23,9 @@ pub struct Revoke {
     /// The time that the holders have to release the lock, in milliseconds from the entry's stamp.
     /// Capped at [`limits::REVOKE_MS_MAX`].
     pub deadline_ms: u64,
+    /// If set, only the lease with this fencing token is affected, and the request is rejected if
+    /// the lock does not have that lease.
+    pub fence: Option<Fence>,
 }
 
 impl Operation for Revoke {
@@ -33,12 +36,13 @@ impl Operation for Revoke {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Exact,
-            level: 0,
+            level: if self.fence.is_some() { 1 } else { 0 },
         }
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
         let lock = &self.lock;
+        let fences = machine.select_leases(lock, self.fence)?;
         let deadline = machine
             .clock
             .plus_ms(self.deadline_ms.min(limits::REVOKE_MS_MAX));
@@ -48,7 +52,6 @@ impl Operation for Revoke {
         // The new deadline of a lease may be due immediately, so later commands of this entry must
         // scan the lock for expired leases again.
         machine.effects.scanned_locks.remove(lock);
-        let fences = machine.fences(lock);
         for fence in &fences {
             let lease = machine
                 .locks

@@ -56,6 +56,8 @@ pub enum Sender {
     /// A client with this access token and the `lock` permission. The operation opens a new
     /// session.
     NewSession(TokenId),
+    /// A client with this access token and the `lock` permission. The operation opens no session.
+    Token(TokenId),
     /// An operator, that is, a client whose access token has the `operate` permission. The server
     /// checks the permission in `src/access/caller.rs`.
     Operator,
@@ -82,7 +84,7 @@ impl Sender {
     pub(crate) const fn session(self) -> Option<SessionId> {
         match self {
             Self::Session(session) => Some(session),
-            Self::NewSession(_) | Self::Operator | Self::Anyone => None,
+            Self::NewSession(_) | Self::Token(_) | Self::Operator | Self::Anyone => None,
         }
     }
 
@@ -94,7 +96,7 @@ impl Sender {
     pub(crate) fn key(self, id: RequestId) -> RequestId {
         match self {
             Self::Session(session) => id.scoped_to(session.to_bits()),
-            Self::NewSession(token_id) => id.scoped_to(token_id.0.into()),
+            Self::NewSession(token_id) | Self::Token(token_id) => id.scoped_to(token_id.0.into()),
             Self::Operator | Self::Anyone => id,
         }
     }

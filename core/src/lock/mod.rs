@@ -256,7 +256,7 @@ impl Table {
         let wait = (waiter.session, name.clone());
         let is_duplicate = self.waits.insert(wait, waiter.ticket).is_some();
         assert!(!is_duplicate, "a session waits once for a lock");
-        self.change(name, |full| full.queue.push(waiter));
+        self.change(name, |full| full.queue.insert(waiter));
     }
 
     /// Returns a mutable reference to the waiter with this ticket.

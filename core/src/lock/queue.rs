@@ -69,11 +69,16 @@ impl Queue {
         self.waiters.iter()
     }
 
-    /// Appends a waiter.
-    pub(crate) fn push(&mut self, waiter: Waiter) {
-        let is_ascending = self.waiters.back().is_none_or(|w| w.ticket < waiter.ticket);
-        assert!(is_ascending, "tickets rise");
-        self.waiters.push_back(waiter);
+    /// Adds a waiter in the order of the tickets. Its position is the end of the queue, unless it
+    /// has taken over the ticket of a waiter that it replaces.
+    pub(crate) fn insert(&mut self, waiter: Waiter) {
+        let at = self.waiters.partition_point(|w| w.ticket < waiter.ticket);
+        let is_new = self
+            .waiters
+            .get(at)
+            .is_none_or(|w| w.ticket != waiter.ticket);
+        assert!(is_new, "tickets are unique");
+        self.waiters.insert(at, waiter);
     }
 
     /// Returns the queue position and the waiter with this ticket.

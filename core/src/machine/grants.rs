@@ -1,6 +1,7 @@
 //! Starts, modifies and ends leases, and grants a freed lock to its next waiters.
 
 use alloc::sync::Arc;
+use alloc::vec;
 use alloc::vec::Vec;
 use core::mem::replace;
 
@@ -198,7 +199,9 @@ impl Machine {
             | SessionEndCause::GaveUp
             | SessionEndCause::Died
             | SessionEndCause::EndedByOperator => true,
-            SessionEndCause::Closed | SessionEndCause::NeverExisted => false,
+            SessionEndCause::Closed
+            | SessionEndCause::Reclaimed
+            | SessionEndCause::NeverExisted => false,
         };
         if is_abnormal && delay_ms > 0 {
             let delay = Delay {
@@ -275,14 +278,26 @@ impl Machine {
             .replace(from, to, DeadlineKind::Delay(lock.clone()));
     }
 
-    /// Returns the fencing tokens of a lock's leases, in ascending order.
-    pub(crate) fn fences(&self, lock: &LockName) -> Vec<Fence> {
-        self.locks
-            .get(lock)
-            .map_or(&[][..], Lock::leases)
-            .iter()
-            .map(|lease| lease.fence)
-            .collect()
+    /// Returns the fencing tokens of the leases that an operator has selected, in ascending order:
+    /// the lease with the token `only`, or all leases of the lock if it is `None`.
+    pub(crate) fn select_leases(
+        &self,
+        lock: &LockName,
+        only: Option<Fence>,
+    ) -> Result<Vec<Fence>, Refusal> {
+        let row = self.locks.get(lock);
+        match only {
+            Some(fence) if !planted::is(Plant::OperatorIgnoresFence) => {
+                let lease = row.and_then(|row| row.lease(fence));
+                lease
+                    .map(|_| vec![fence])
+                    .ok_or_else(|| self.fence_stale(lock))
+            }
+            _ => {
+                let leases = row.map_or(&[][..], Lock::leases);
+                Ok(leases.iter().map(|lease| lease.fence).collect())
+            }
+        }
     }
 
     /// Marks a lease as revoked, and schedules it to end at `until`.
@@ -420,6 +435,7 @@ pub(super) fn grant_of(lease: &Lease, session: &Session) -> Grant {
         fence: lease.fence,
         expires_at: session.expires_at,
         hold_until: lease.hold_until(),
+        has_replaced: false,
     }
 }
 
@@ -443,6 +459,7 @@ const fn session_end_cause(cause: &LeaseEnd) -> SessionEndCause {
         LeaseEnd::Released | LeaseEnd::Replaced => SessionEndCause::Closed,
         LeaseEnd::Session(cause) => *cause,
         LeaseEnd::MaxHold => SessionEndCause::Expired,
+        LeaseEnd::Reclaimed => SessionEndCause::Reclaimed,
         LeaseEnd::EndedByOperator { .. } | LeaseEnd::Broken { .. } | LeaseEnd::Revoked { .. } => {
             SessionEndCause::EndedByOperator
         }

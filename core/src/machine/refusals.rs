@@ -66,9 +66,13 @@ impl Machine {
         let row = self.locks.get(lock);
         row.and_then(|row| row.lease(fence))
             .filter(|lease| lease.session == id)
-            .ok_or_else(|| Refusal::FenceStale {
-                highest_fence: row.and_then(Lock::highest_fence),
-            })
+            .ok_or_else(|| self.fence_stale(lock))
+    }
+
+    /// Returns the rejection for a request that refers to a lease that `lock` does not have.
+    pub(crate) fn fence_stale(&self, lock: &LockName) -> Refusal {
+        let highest_fence = self.locks.get(lock).and_then(Lock::highest_fence);
+        Refusal::FenceStale { highest_fence }
     }
 
     /// Checks that the session can have `more` additional leases or waiters without exceeding its

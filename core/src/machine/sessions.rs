@@ -9,25 +9,22 @@ use crate::event::{EventData, LeaseEnd};
 use crate::limits::LISTED_MAX;
 use crate::name::{LockName, Reason, SessionId};
 use crate::outcome::{Outcome, SessionEndCause};
-use crate::session::{NewSession, Session, State};
+use crate::session::{Session, State};
 use crate::time::Deadline;
 
 impl Machine {
     /// Adds a session, schedules its expiration, and emits the `SessionOpened` event.
-    pub(crate) fn start_session(&mut self, new: &NewSession, expires_at: Deadline, state: State) {
+    pub(crate) fn start_session(&mut self, id: SessionId, session: Session) {
         // A single-lease session that is still queued needs no deadline, because it ends when its
         // waiter times out.
-        if !matches!(state, State::Waiting(_)) {
+        if !matches!(session.state, State::Waiting(_)) {
             self.deadlines
-                .insert(expires_at, DeadlineKind::Session(new.session));
+                .insert(session.expires_at, DeadlineKind::Session(id));
         }
-        let session = Session::new(new, expires_at, state);
         self.usage.add(session.token_id, session.usage());
-        self.sessions.insert(new.session, session);
-        self.emit(EventData::SessionOpened {
-            session: new.session,
-            owner: new.owner.clone(),
-        });
+        let owner = session.owner.clone();
+        self.sessions.insert(id, session);
+        self.emit(EventData::SessionOpened { session: id, owner });
     }
 
     /// Changes when a live session expires.
@@ -114,7 +111,7 @@ impl Machine {
 
     /// Ends a live session, and removes as many of its leases and waiters as the entry's cleanup
     /// budget allows.
-    pub(super) fn end_session(
+    pub(crate) fn end_session(
         &mut self,
         id: SessionId,
         cause: SessionEndCause,

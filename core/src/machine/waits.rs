@@ -26,21 +26,26 @@ impl Machine {
         spec: LeaseSpec,
         until: Deadline,
     ) -> QueuedRequest {
-        let ticket = self.revision;
-        self.deadlines
-            .insert(until, DeadlineKind::Wait(ticket, lock.clone()));
-        let session = self
-            .sessions
-            .adjust_wait_count(id, 1)
-            .expect("the session of a new waiter is alive");
         let waiter = Waiter {
             session: id,
-            ticket,
-            attachment: ticket,
+            ticket: self.revision,
+            attachment: self.revision,
             since: self.clock,
             until,
             spec,
         };
+        self.insert_waiter(lock, waiter)
+    }
+
+    /// Adds a waiter to a lock's queue, at the position that its ticket determines.
+    pub(crate) fn insert_waiter(&mut self, lock: &LockName, waiter: Waiter) -> QueuedRequest {
+        let ticket = waiter.ticket;
+        self.deadlines
+            .insert(waiter.until, DeadlineKind::Wait(ticket, lock.clone()));
+        let session = self
+            .sessions
+            .adjust_wait_count(waiter.session, 1)
+            .expect("the session of a new waiter is alive");
         self.usage.add(session.token_id, waiter.usage(lock));
         self.locks.enqueue(lock, waiter);
         self.queued(lock, ticket)

@@ -76,6 +76,8 @@ pub(crate) struct Session {
     /// The request that opened the session, and its outcome. The record moves here when the
     /// deduplication table evicts it, so that retries are recognized for the session's lifetime.
     pub(crate) opened_by: Option<Arc<Record>>,
+    /// Whether the session was opened with [`crate::Acquire::reclaim`].
+    pub(crate) is_reclaimable: bool,
     /// The number of leases that the session holds. Derived from the lock table.
     #[serde(skip)]
     pub(crate) leases: u32,
@@ -121,6 +123,7 @@ impl Session {
             expires_at,
             state,
             opened_by: None,
+            is_reclaimable: false,
             leases: 0,
             waits: 0,
         }
@@ -131,6 +134,9 @@ impl Session {
     pub(crate) fn usage(&self) -> Usage {
         match &self.state {
             State::Open => Usage::session(&self.owner, None),
+            State::Waiting(lock) | State::Holding(lock) if self.is_reclaimable => {
+                Usage::session(&self.owner, Some(lock)) + Usage::reclaimable(lock)
+            }
             State::Waiting(lock) | State::Holding(lock) | State::Key(lock) => {
                 Usage::session(&self.owner, Some(lock))
             }
@@ -149,6 +155,17 @@ impl Session {
             State::Open | State::Holding(_) | State::Key(_) => {
                 Some(ClusterTime(self.expires_at.0.saturating_sub(self.ttl.ms())))
             }
+        }
+    }
+
+    /// Returns the identity under which the session can be reclaimed, if it is reclaimable and has
+    /// not ended.
+    fn identity(&self) -> Option<Identity> {
+        match &self.state {
+            State::Waiting(lock) | State::Holding(lock) if self.is_reclaimable => {
+                Some((lock.clone(), self.token_id, self.owner.clone()))
+            }
+            _ => None,
         }
     }
 
@@ -173,6 +190,9 @@ impl Session {
     }
 }
 
+/// What a request must match in order to reclaim a session: its lock, access token and owner label.
+type Identity = (LockName, TokenId, Owner);
+
 /// All sessions, and the indexes derived from them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Table {
@@ -183,6 +203,8 @@ pub(crate) struct Table {
     openings: BTreeMap<RequestId, SessionId>,
     /// An index of the live sessions by owner label.
     owners: BTreeSet<(Owner, SessionId)>,
+    /// An index of the live sessions that are reclaimable.
+    reclaimable: BTreeMap<Identity, SessionId>,
 }
 
 impl Table {
@@ -190,9 +212,15 @@ impl Table {
     pub(crate) fn rebuild(rows: Rows, ended: EndedRows) -> Option<Self> {
         let mut openings = BTreeMap::new();
         let mut owners = BTreeSet::new();
+        let mut reclaimable = BTreeMap::new();
         for (id, session) in rows.iter() {
             if !session.has_ended() {
                 owners.insert((session.owner.clone(), *id));
+            }
+            if let Some(identity) = session.identity()
+                && reclaimable.insert(identity, *id).is_some()
+            {
+                return None;
             }
             if let Some(record) = &session.opened_by {
                 let is_duplicate = openings.insert(record.call.key, *id).is_some();
@@ -206,6 +234,7 @@ impl Table {
             ended: EndedSessions::rebuild(ended)?,
             openings,
             owners,
+            reclaimable,
         })
     }
 
@@ -278,7 +307,22 @@ impl Table {
         session.opened_by.as_deref()
     }
 
+    /// Returns the live reclaimable session with this identity.
+    pub(crate) fn reclaimable(
+        &self,
+        lock: &LockName,
+        token_id: TokenId,
+        owner: &Owner,
+    ) -> Option<SessionId> {
+        let identity = (lock.clone(), token_id, owner.clone());
+        self.reclaimable.get(&identity).copied()
+    }
+
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) {
+        if let Some(identity) = session.identity() {
+            let is_duplicate = self.reclaimable.insert(identity, id).is_some();
+            assert!(!is_duplicate, "I15: an identity has one session");
+        }
         self.owners.insert((session.owner.clone(), id));
         let is_duplicate = self.rows.insert(id, session).is_some();
         assert!(!is_duplicate, "a session is opened once");
@@ -324,6 +368,9 @@ impl Table {
     ) -> (State, Deadline) {
         let session = self.rows.get_mut(&id).expect("the session is alive");
         self.owners.remove(&(session.owner.clone(), id));
+        if let Some(identity) = session.identity() {
+            self.reclaimable.remove(&identity);
+        }
         if let Some(record) = session.opened_by.take() {
             self.openings.remove(&record.call.key);
         }

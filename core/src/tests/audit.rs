@@ -1,5 +1,5 @@
 //! Tests of the audit. Each test corrupts the state and checks that the audit reports the
-//! inconsistency. `I1` to `I14` are the invariants in `core/README.md`.
+//! inconsistency. `I1` to `I15` are the invariants in `core/README.md`.
 
 use std::boxed::Box;
 use std::string::String;
@@ -162,6 +162,7 @@ fn rich() -> Machine {
             wait_ms,
             max_hold_ms,
             value: String::new(),
+            reclaim: false,
         })
     };
 
@@ -182,6 +183,7 @@ fn rich() -> Machine {
             lock: lock("doc"),
             reason,
             deadline_ms: 700,
+            fence: None,
         }),
     ];
 
@@ -299,4 +301,21 @@ fn snapshot_without_its_highest_fence_is_refused() {
     machine.fence_counter = crate::fence::FenceCounter::default();
     let thawed = Machine::thaw(&bytes(&machine));
     assert_eq!(thawed.unwrap_err().reason, "the tables are inconsistent");
+}
+
+#[test]
+fn wrong_reclaimable_sessions_are_found() {
+    let mark = |nth| {
+        move |machine: &mut Machine| {
+            machine
+                .sessions
+                .row_mut(session(nth))
+                .unwrap()
+                .is_reclaimable = true;
+        }
+    };
+    check_each([
+        ("I15", Box::new(mark(1))),
+        ("an index of the sessions is wrong", Box::new(mark(3))),
+    ]);
 }

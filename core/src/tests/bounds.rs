@@ -145,6 +145,7 @@ fn commands_for_a_lock_with_many_holders_are_fast_while_sessions_expire() {
             wait_ms: 0,
             max_hold_ms: None,
             value: String::new(),
+            reclaim: false,
         })
     };
     let holders = limits::HOLDERS_PER_LOCK_MAX as u128;
@@ -181,6 +182,7 @@ fn refusals_stay_small_however_many_holders_there_are() {
             } else {
                 limits::VALUE_BYTES_MAX
             }),
+            reclaim: false,
         });
         machine.apply(1, &entry(0, [shared]));
     }

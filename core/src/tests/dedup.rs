@@ -154,6 +154,7 @@ fn fill(machine: &mut Machine, idempotency_window: u32, numbers: Range<u128>) {
             op: Op::Break(Break {
                 lock: lock("free"),
                 reason: Reason::parse("test").unwrap(),
+                fence: None,
             }),
         };
         let entry = Entry {

@@ -2,9 +2,9 @@
 //!
 //! The test applies random logs with all lock modes and at most one command per entry, and compares
 //! the queues before and after each entry. When a lock is granted, no waiter that was ahead of the
-//! new holder may remain in the queue. Replacing the value of a Redis key is exempt, because the
-//! lease already existed. In addition, the remaining waiters must keep their order, and no queue
-//! may contain an ended session.
+//! new holder may remain in the queue. Reclaiming a lease and replacing the value of a Redis key
+//! are exempt, because the lease already existed. In addition, the remaining waiters must keep
+//! their order, and no queue may contain an ended session.
 
 use std::collections::BTreeMap;
 use std::format;
@@ -25,12 +25,25 @@ fn queues(machine: &Machine) -> Queues {
 
 /// Removes the waiters that left their queue without a grant. In a single entry, a waiter can time
 /// out and its session can join the same queue again, at the back.
+///
+/// A superseded waiter is replaced instead, by the next session that is opened.
 fn remove_ended_waiters(queues: &mut Queues, events: &[Event]) {
-    for event in events {
-        if let EventData::WaitEnded { lock, session, .. } = &event.data
+    for (at, event) in events.iter().enumerate() {
+        if let EventData::WaitEnded {
+            lock,
+            session,
+            refusal,
+            ..
+        } = &event.data
             && let Some(queue) = queues.get_mut(lock)
+            && let Some(position) = queue.iter().position(|id| id == session)
         {
-            queue.retain(|id| id != session);
+            let opened = events[at..].iter().find_map(|event| match event.data {
+                EventData::SessionOpened { session, .. } => Some(session),
+                _ => None,
+            });
+            let successor = opened.filter(|_| matches!(refusal, Some(Refusal::Superseded { .. })));
+            queue.splice(position..=position, successor);
         }
     }
 }
@@ -38,21 +51,18 @@ fn remove_ended_waiters(queues: &mut Queues, events: &[Event]) {
 /// Returns the new grants, excluding those that replace an existing lease.
 fn grants(events: &[Event]) -> Vec<(&LockName, SessionId)> {
     let mut granted = Vec::new();
-    // A replacement ends the old lease, and grants the new lease in the next event.
-    let mut is_change = false;
+    // A replacement ends the old lease, and the next grant is that of the new lease.
+    let mut is_replacement = false;
     for event in events {
-        if let EventData::Granted { lock, grant, .. } = &event.data
-            && !is_change
-        {
-            granted.push((lock, grant.session));
-        }
-        is_change = matches!(
-            &event.data,
+        match &event.data {
             EventData::LeaseEnded {
-                cause: LeaseEnd::Replaced,
+                cause: LeaseEnd::Replaced | LeaseEnd::Reclaimed,
                 ..
-            }
-        );
+            } => is_replacement = true,
+            EventData::Granted { .. } if is_replacement => is_replacement = false,
+            EventData::Granted { lock, grant, .. } => granted.push((lock, grant.session)),
+            _ => {}
+        }
     }
     granted
 }

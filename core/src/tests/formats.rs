@@ -96,12 +96,16 @@ fn share(nth: u128) -> [Op; 2] {
     [open(session(nth), 2_000), op]
 }
 
-/// A log that exceeds the limit on holders and the quota of waiters.
+/// A log that exceeds the limit on holders and the quotas of waiters and leases.
 fn full_lock() -> StoredLog {
-    let mut wait = entry(0, [acquire(session(2), "a", 60_000)]);
-    let waits = 0;
+    let mut over_quota = entry(0, ["a", "b"].map(|name| acquire(session(2), name, 60_000)));
+    let (waits, leases) = (0, 0);
     let unlimited = Usage::UNLIMITED;
-    wait.commands[0].quotas = Some(Usage { waits, ..unlimited });
+    over_quota.commands[0].quotas = Some(Usage { waits, ..unlimited });
+    over_quota.commands[1].quotas = Some(Usage {
+        leases,
+        ..unlimited
+    });
     let bounds = Bounds {
         holders_per_lock: 1,
         ..Bounds::default()
@@ -110,7 +114,7 @@ fn full_lock() -> StoredLog {
     if let Op::Acquire(second) = &mut holders.commands[3].op {
         second.wait_ms = 0;
     }
-    (stored(bounds), vec![(1, holders), (1, wait)])
+    (stored(bounds), vec![(1, holders), (1, over_quota)])
 }
 
 /// A log with more grants and expirations than one entry can handle, too many requests for one

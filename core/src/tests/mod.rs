@@ -59,6 +59,7 @@ fn acquire(id: SessionId, name: &str, wait_ms: u64) -> Op {
         wait_ms,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     })
 }
 
@@ -70,6 +71,7 @@ fn acquire_one_lease(id: SessionId, name: &str, wait_ms: u64) -> Op {
         wait_ms,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     })
 }
 

@@ -11,6 +11,7 @@ mod endings;
 mod holders;
 mod keys;
 mod locks;
+mod reclaim;
 
 use std::string::String;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::*;
 struct Call {
     /// The session that sends the request. Request IDs are scoped to this session.
     session: Option<SessionId>,
-    /// For a request that opens a session, the access token to which its request ID is scoped.
+    /// For a request without a session, the access token to which its request ID is scoped.
     token_id: TokenId,
     id: RequestId,
     /// The operation. The ID of a session to open is set to 0, because it differs in each retry.
@@ -61,6 +62,8 @@ struct Session {
     is_granted: bool,
     /// Whether that lease was acquired as a key: see [`Keys`].
     is_key: bool,
+    /// The access token that can reclaim the session, if it was opened with `reclaim`.
+    reclaimable_by: Option<TokenId>,
     /// Set if the session has ended and still has leases or waits.
     ended: Option<(SessionEndCause, Option<Reason>)>,
 }

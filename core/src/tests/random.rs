@@ -16,6 +16,7 @@ use rand::Rng;
 
 use super::naive::Naive;
 use super::{bytes, short_or_thorough};
+use crate::planted::Plant;
 use crate::*;
 use log::Log;
 
@@ -85,16 +86,9 @@ fn agrees_with_the_naive_model() {
     }
 }
 
-/// The random logs reuse indexes often enough for the model to notice a wrong one.
+/// The random logs reach these mistakes often enough for the model to notice them.
 #[test]
-fn naive_model_finds_a_wrong_index() {
-    let grants = |applied: &ApplyResult| -> Vec<Grant> {
-        let grants = applied.events.iter().filter_map(|event| match &event.data {
-            EventData::Granted { grant, .. } => Some(grant.clone()),
-            _ => None,
-        });
-        grants.collect()
-    };
+fn naive_model_finds_planted_bugs() {
     let finds = |seed| {
         let mut log = Log::new(seed);
         let mut machine = Machine::new();
@@ -104,11 +98,17 @@ fn naive_model_finds_a_wrong_index() {
             let (term, entry) = log.entry();
             let applied = machine.apply(term, &entry);
             log.learn(&entry, &applied);
-            grants(&applied) != grants(&naive.apply(term, &entry))
+            applied.replies != naive.apply(term, &entry).replies
         })
     };
-    planted::ON_THREAD.set(Some(planted::Plant::IndexFromHolderCount));
-    assert!((1..=15).any(finds));
+    for plant in [
+        Plant::IndexFromHolderCount,
+        Plant::OperatorIgnoresFence,
+        Plant::ReclaimIgnoresOwner,
+    ] {
+        planted::ON_THREAD.set(Some(plant));
+        assert!((1..=15).any(finds), "{plant:?}");
+    }
 }
 
 /// I9: a state machine that is restored from a snapshot behaves like one that applied the whole
@@ -198,6 +198,9 @@ fn random_logs_reach_every_outcome() {
         "stale_request",
         "keys changed",
         "key_changed",
+        "reclaimed",
+        "revoked",
+        "replayed superseded",
         "replayed keys changed",
         "replayed lease_ended",
         "limit Sessions",

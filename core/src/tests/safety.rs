@@ -23,6 +23,7 @@ fn acquire_in(mode: Mode, number: u128, wait_ms: u64) -> Op {
         wait_ms,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     })
 }
 

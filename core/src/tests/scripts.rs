@@ -14,10 +14,12 @@
 //! tick · open S [ttl= owner= delay=] · renew S… · close S
 //! acquire S LOCK [mode=shared mode=2/5 wait= hold= value=]
 //! alone S LOCK [options of acquire and open]         (opens session S for this lease alone)
+//! reclaim S LOCK owner= [token= options of alone]    (like alone, and reclaims)
+//! owner-release OWNER LOCK [fence= token=]
 //! all S LOCK LOCK:shared LOCK:2/5 [hold=]            (several locks)
 //! abandon S LOCK at=ATTACHMENT [keeps=lease]
 //! release S LOCK fence= [period=] · value S LOCK fence= value=
-//! revoke LOCK reason= deadline= · break LOCK reason= · end S reason=
+//! revoke LOCK reason= deadline= [fence=] · break LOCK reason= [fence=] · end S reason=
 //! keys S LOCK… [ttl= reason= seen=free holder=same message=]     (keys; see `scripts/ops.rs`)
 //! ring VERB RING … · see RING …                      (rings; see `scripts/ring.rs`)
 //! look LOCK · revoked S                              (change nothing; show the view of a lock, and
@@ -149,12 +151,16 @@ impl Words<'_> {
         }
     }
 
+    fn token_id(&self) -> TokenId {
+        self.text("token").map(TokenId::named).unwrap_or_default()
+    }
+
     fn new_session(&self) -> NewSession {
         NewSession {
             session: self.session(1),
             ttl: self.ttl(),
             owner: Owner::parse(self.text("owner").unwrap_or("")).unwrap(),
-            token_id: TokenId::default(),
+            token_id: self.token_id(),
             lock_delay_ms: self.number("delay").unwrap_or(0),
         }
     }

@@ -66,6 +66,7 @@ fn other_kinds(number: u128) -> Vec<Op> {
             wait_ms,
             max_hold_ms,
             value: "v".into(),
+            reclaim: false,
         })
     };
     let permits = |count| Mode::Permits {
@@ -89,6 +90,7 @@ fn other_kinds(number: u128) -> Vec<Op> {
             lock: name("shared"),
             reason: reason.clone(),
             deadline_ms: 600,
+            fence: None,
         }),
         Op::Acquire(Acquire {
             by: Acquirer::OneLease(delayed),
@@ -97,10 +99,12 @@ fn other_kinds(number: u128) -> Vec<Op> {
             wait_ms: 0,
             max_hold_ms: None,
             value: String::new(),
+            reclaim: false,
         }),
         Op::Break(Break {
             lock: name("delayed"),
             reason,
+            fence: None,
         }),
     ])
 }

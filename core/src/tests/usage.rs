@@ -335,3 +335,33 @@ fn key_of_another_token_cannot_grow_beyond_the_quota() {
     let refused = Some(Limit::TokenStoredBytes(quotas.bytes));
     assert_eq!(limits(&mut machine, quotas, vec![push]), [refused]);
 }
+
+#[test]
+fn quotas_count_the_net_change_of_a_reclaim() {
+    let reclaim = |nth, name, value: &str| match acquire_one_lease(session(nth), name, 5_000) {
+        Op::Acquire(acquire) => Op::Acquire(Acquire {
+            value: value.into(),
+            reclaim: true,
+            ..acquire
+        }),
+        _ => unreachable!(),
+    };
+    let mut machine = Machine::new();
+    let busy = acquire_one_lease(session(1), "busy", 0);
+    machine.apply(
+        1,
+        &entry(0, [busy, reclaim(2, "busy", ""), reclaim(3, "own", "")]),
+    );
+    // The machine is at the limit on sessions, and at every quota.
+    machine.bounds.sessions = 3;
+    let quotas = Usage {
+        leases: 3,
+        ..machine.usage(TokenId::default())
+    };
+
+    let same = vec![reclaim(4, "busy", ""), reclaim(5, "own", "")];
+    assert_eq!(limits(&mut machine, quotas, same), [None, None]);
+    let larger = vec![reclaim(6, "busy", "x"), reclaim(7, "own", "x")];
+    let refused = Some(Limit::TokenStoredBytes(quotas.bytes));
+    assert_eq!(limits(&mut machine, quotas, larger), [refused, refused]);
+}

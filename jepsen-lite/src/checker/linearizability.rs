@@ -520,7 +520,7 @@ fn found_lock_unavailable(call: &Call) -> bool {
 fn is_settled(call: &Call) -> bool {
     let calls = ["open", "acquire", "acquire-all", "release"];
     let is_deduplicated = call.is_ok() && calls.contains(&call.f.as_str());
-    is_deduplicated || call.failed_with("fence_stale")
+    is_deduplicated || call.failed_with("fence_stale") || call.failed_with("superseded")
 }
 
 /// Checks that no write is acknowledged before a majority has fsynced it. While fsync is slow on

@@ -8,6 +8,7 @@
 //! - `lease_duration`: no lease or session expires early, or much too late.
 //! - `event_delivery`: event streams are complete, and clients promptly learn about revisions that
 //!   other clients have seen.
+//! - `takeover`: a break, a revocation or a reclaim affects only the lease that it names.
 //!
 //! Together, these rules imply the guarantees that clients rely on, for example that two clients
 //! never hold an exclusive lock at the same time. Some workloads have additional rules.
@@ -23,6 +24,7 @@ mod lease_duration;
 pub(crate) mod lifetimes;
 pub(crate) mod linearizability;
 mod mutual_exclusion;
+mod takeover;
 #[cfg(test)]
 pub(crate) mod tests;
 mod waits;
@@ -193,11 +195,12 @@ impl Property {
 const RECORDED_RESULT: &str = "checked";
 
 /// The rules for all workloads.
-const RULES: [Rule; 4] = [
+const RULES: [Rule; 5] = [
     mutual_exclusion::RULE,
     linearizability::RULE,
     lease_duration::RULE,
     event_delivery::RULE,
+    takeover::RULE,
 ];
 
 /// Checks all rules that apply to the history. The returned list also includes the results that

@@ -40,9 +40,11 @@ pub(super) struct Args {
 ///
 /// Each line lists the bug's name, the workloads, the faults, the duration of the run in seconds,
 /// and the expected rules. The run must violate at least one of those rules.
-const BUGS: [&str; 19] = [
+const BUGS: [&str; 21] = [
     "no-fence-check lock none 10 linearizability",
     "no-owner-check lock none 10 linearizability",
+    "operator-ignores-fence reclaim none 10 takeover",
+    "reclaim-ignores-owner reclaim none 10 takeover",
     "wall-clock-fence lock clock 15 mutual-exclusion",
     "grant-to-expired queue stutter 60 mutual-exclusion",
     "holders-totals-ignored modes kill,partition 40 mutual-exclusion",

@@ -357,11 +357,18 @@ pub(crate) fn select_fields(rows: &Value, fields: &[&str]) -> Vec<Value> {
 /// Such a response carries the revision of the decision. Other error responses carry the revision
 /// of the responding node, which may lag behind the cluster.
 const fn is_decided(code: ErrorCode) -> bool {
-    use ErrorCode::{Delayed, Held, ModeConflict};
+    use ErrorCode::{Delayed, Held, ModeConflict, Revoked, Superseded};
     use ErrorCode::{FenceStale, SessionGone, StaleRequest, WaitTimeout};
     matches!(
         code,
-        Held | ModeConflict | Delayed | WaitTimeout | SessionGone | FenceStale | StaleRequest
+        Held | ModeConflict
+            | Delayed
+            | WaitTimeout
+            | SessionGone
+            | FenceStale
+            | StaleRequest
+            | Superseded
+            | Revoked
     )
 }
 

@@ -9,6 +9,7 @@ mod lock;
 mod modes;
 mod queue;
 mod quiet;
+mod reclaim;
 mod redis_locks;
 mod retry;
 mod ring;
@@ -39,6 +40,8 @@ pub(crate) enum Workload {
     Queue,
     /// Retry each acquire and release through another node, with the same idempotency key
     Retry,
+    /// Reclaim leases, release them by owner, and break or revoke them by fencing token
+    Reclaim,
     /// Use shared locks and semaphores, and acquire multiple locks atomically
     Modes,
     /// Acquire and release locks while watching their events
@@ -62,6 +65,7 @@ impl Workload {
             Self::Lease => lease::run(client).await,
             Self::Queue => queue::run(client).await,
             Self::Retry => retry::run(client).await,
+            Self::Reclaim => reclaim::run(client).await,
             Self::Modes => modes::run(client).await,
             Self::Watch => watch::run(client).await,
             Self::Ring => ring::run(client).await,

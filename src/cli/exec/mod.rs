@@ -74,7 +74,7 @@ use rustix::process::Signal;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-use super::exit::Exit;
+use super::exit::{Exit, holder_value};
 use super::hint::hint;
 use super::mode::ModeOptions;
 use super::options::{Endpoints, block_on};
@@ -450,7 +450,7 @@ impl Exec {
     fn conflict(&self, error: &lockring_client::Error) -> Exit {
         let mut exit = Exit {
             code: self.conflict_exit_code,
-            message: error.to_string(),
+            message: format!("{error}{}", holder_value(error)),
         };
         if self.once_per.is_some() && has_run(error) {
             exit.code = 0;

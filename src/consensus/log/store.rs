@@ -344,7 +344,8 @@ pub(crate) fn encode(content: &impl Serialize) -> Bytes {
     encode_at_level(0, content)
 }
 
-fn encode_entry(entry: &LogEntry) -> Bytes {
+/// Encodes an entry with the feature level that it requires.
+pub(crate) fn encode_entry(entry: &LogEntry) -> Bytes {
     let level = match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.entry().level,
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,

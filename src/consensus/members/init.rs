@@ -85,8 +85,8 @@ fn indeterminate(error: impl Display) -> MembershipError {
 }
 
 impl Replica {
-    /// Creates a cluster, unless this node belongs to one already. The cluster starts at the highest
-    /// feature level that all founders support.
+    /// Creates a cluster, unless this node belongs to one already. The cluster starts at the
+    /// highest feature level that all founders support.
     pub async fn init(&self, new: NewCluster) -> Result<(), MembershipError> {
         timeout(INIT_TIMEOUT, self.inner.init(new))
             .await

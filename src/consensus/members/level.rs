@@ -13,20 +13,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::clock::now;
 use crate::consensus::replica::{Replica, ReplicaInner};
-use crate::consensus::status::{MembershipError, ProposeError};
+use crate::consensus::status::{MembershipError, OldestMember, ProposeError};
 use crate::network::Welcome;
 use crate::watch::WaitUntil;
 
 /// The minimum time between two rounds of handshakes that ask the members for their levels.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The member that supports the lowest feature level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct OldestMember {
-    /// The highest level that the member supports, or `None` if the member is unreachable.
-    level: Option<u8>,
-    id: NodeId,
-}
 
 impl Replica {
     /// Waits until the cluster uses the feature level `needed`, provided that all members support

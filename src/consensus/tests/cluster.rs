@@ -393,6 +393,7 @@ pub(super) async fn acquire(replica: &Replica, session: SessionId, name: &str) -
         wait_ms: 0,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     });
     send(replica, op).await.outcome
 }

@@ -183,7 +183,7 @@ async fn replica_that_differs_from_the_majority_stops() {
     // Replicas compare their states at the same revision. This entry therefore changes only the
     // feature level, and contains no commands, because a command would advance the revision.
     let newer = Entry {
-        level: 1,
+        level: lockring_core::level::CURRENT + 1,
         ..Entry::tick(0, ClusterTime(0), 0)
     };
     machine.write().apply(0, &newer);

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use lockring_core::{
     Abandon, Acquire, AcquireAll, Acquirer, Addresses, Break, Close, CloseCause, ClusterTime,
     Command, EndSession, Entry, Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine,
-    MemberName, MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release, Renew, Request,
-    RequestId, Revoke, RingName, RingOp, SessionId, SetValue, SlotRange, Stamp, TokenId, Ttl,
-    Usage, Want, Wants, Weight, codec,
+    MemberName, MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release, ReleaseByOwner,
+    Renew, Request, RequestId, Revoke, RingName, RingOp, SessionId, SetValue, SlotRange, Stamp,
+    TokenId, Ttl, Usage, Want, Wants, Weight, codec, level,
 };
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -66,9 +66,67 @@ fn wants() -> Wants {
     .unwrap()
 }
 
-/// At least one operation of each kind. Together they cause outcomes and events of most kinds.
-fn operations() -> Vec<Op> {
-    [acquisitions(), changes(), rings(), keys(), ends()].concat()
+/// The operations for each feature level. There is at least one of each kind, and together they
+/// cause outcomes and events of most kinds. Do not change the operations of a released level.
+fn operations() -> [Vec<Op>; level::CURRENT as usize + 1] {
+    [
+        [acquisitions(), changes(), rings(), keys(), ends()].concat(),
+        level_1(),
+    ]
+}
+
+fn level_1() -> Vec<Op> {
+    let reclaim = |number, name| {
+        Op::Acquire(Acquire {
+            by: Acquirer::OneLease(new_session(number)),
+            lock: lock(name),
+            mode: Mode::Exclusive,
+            wait_ms: 900,
+            max_hold_ms: None,
+            value: String::new(),
+            reclaim: true,
+        })
+    };
+    let (reason, fence) = (Reason::parse("stuck").unwrap(), Some(Fence::claimed(2)));
+    let other = NewSession {
+        owner: Owner::parse("other").unwrap(),
+        ..new_session(7)
+    };
+    let Op::Acquire(held) = reclaim(7, "b") else {
+        unreachable!()
+    };
+
+    vec![
+        reclaim(1, "a"),
+        reclaim(2, "a"),
+        Op::Revoke(Revoke {
+            lock: lock("a"),
+            reason: reason.clone(),
+            deadline_ms: 0,
+            fence,
+        }),
+        reclaim(3, "a"),
+        Op::Break(Break {
+            lock: lock("a"),
+            reason,
+            fence,
+        }),
+        reclaim(4, "a"),
+        Op::ReleaseByOwner(ReleaseByOwner {
+            token_id: TokenId::default(),
+            owner: new_session(4).owner,
+            lock: lock("a"),
+            fence: Some(Fence::claimed(3)),
+            once_per_ms: 5,
+        }),
+        // These sessions stay in the sample of the state machine.
+        Op::Acquire(Acquire {
+            by: Acquirer::OneLease(other),
+            ..held
+        }),
+        reclaim(5, "b"),
+        reclaim(6, "b"),
+    ]
 }
 
 fn keys() -> Vec<Op> {
@@ -124,6 +182,7 @@ fn acquisitions() -> Vec<Op> {
             wait_ms,
             max_hold_ms: Some(60_000),
             value: "10.0.0.1".to_owned(),
+            reclaim: false,
         })
     };
 
@@ -162,6 +221,7 @@ fn changes() -> Vec<Op> {
             lock: lock("b"),
             reason: reason.clone(),
             deadline_ms: 1_000,
+            fence: None,
         }),
         Op::Release(Release {
             session: session(1),
@@ -172,6 +232,7 @@ fn changes() -> Vec<Op> {
         Op::Break(Break {
             lock: lock("b"),
             reason: reason.clone(),
+            fence: None,
         }),
         Op::Renew(Renew {
             sessions: vec![session(1), session(9)],
@@ -233,13 +294,15 @@ fn ends() -> Vec<Op> {
     ]
 }
 
-fn entry() -> Entry {
+/// An entry with the operations of a feature level.
+fn entry(level: u8) -> Entry {
     let request = |number| Request {
         id: RequestId::from_bits(number),
         seen: 0,
         call: 8,
     };
-    let commands = (1..).zip(operations()).map(|(number, op)| Command {
+    let operations = operations()[usize::from(level)].clone();
+    let commands = (1..).zip(operations).map(|(number, op)| Command {
         request: Some(request(number)),
         quotas: (number == 1).then_some(Usage::UNLIMITED),
         op,
@@ -250,7 +313,7 @@ fn entry() -> Entry {
             at: ClusterTime(1_000),
             wall_ms: 1_700_000_000_000,
         },
-        level: 0,
+        level,
         idempotency_window: 1_000,
         stored_bytes_max: 1 << 30,
         commands: commands.collect(),
@@ -287,29 +350,41 @@ fn meta() -> SnapshotMeta {
     }
 }
 
-/// Samples of stored data, and of the replies to commands.
+/// Samples of stored data that do not depend on the feature level.
 fn stored() -> Vec<(&'static str, Vec<u8>)> {
-    let log_entry = |payload| store::encode(&LogEntry::new(log_id(), payload)).to_vec();
-    let membership = meta().last_membership.membership().clone();
-    let mut machine = Machine::new();
-    let applied = machine.apply(3, &entry());
-    let mut snapshot = Vec::new();
-    let frozen = machine.freeze();
-    frozen.encode(&mut |bytes| snapshot.extend_from_slice(bytes));
-    let commands = EntryPayload::Normal(EncodedEntry::new(entry()));
+    let membership = EntryPayload::Membership(meta().last_membership.membership().clone());
     vec![
-        ("log entry", log_entry(commands)),
         (
             "log membership",
-            log_entry(EntryPayload::Membership(membership)),
+            store::encode(&LogEntry::new(log_id(), membership)).to_vec(),
         ),
         ("log vote", store::encode(&Vote::new(3, 1)).to_vec()),
         ("log position", store::encode(&log_id()).to_vec()),
-        ("machine", snapshot),
         ("snapshot meta", wire::encode(&meta()).to_vec()),
+    ]
+}
+
+/// Samples of the entry for a feature level, and of everything that results from applying it.
+fn applied(level: u8) -> impl Iterator<Item = (String, Vec<u8>)> {
+    let mut machine = Machine::new();
+    let applied = machine.apply(3, &entry(level));
+    let mut snapshot = Vec::new();
+    let frozen = machine.freeze();
+    frozen.encode(&mut |bytes| snapshot.extend_from_slice(bytes));
+    let commands = EntryPayload::Normal(EncodedEntry::new(entry(level)));
+    let samples = [
+        (
+            "log entry",
+            store::encode_entry(&LogEntry::new(log_id(), commands)).to_vec(),
+        ),
+        ("machine", snapshot),
         ("events", codec::encode(&applied.events)),
         ("replies", wire::encode(&applied.replies).to_vec()),
-    ]
+    ];
+    samples.into_iter().map(move |(name, bytes)| match level {
+        0 => (name.to_owned(), bytes),
+        _ => (format!("{name} at level {level}"), bytes),
+    })
 }
 
 /// Samples of the files in a data directory.
@@ -352,10 +427,16 @@ fn formats_of_stored_and_sent_data_are_unchanged() {
     let formats = root.join("tests/formats");
     let version = env!("CARGO_PKG_VERSION");
 
-    let inputs = [stored(), messages::raft(), messages::calls()].concat();
-    let samples = [inputs.clone(), files(), messages::handshake()].concat();
+    let own = |(name, bytes): (&str, _)| (name.to_owned(), bytes);
+    let fixed = [stored(), messages::raft(), messages::calls()].concat();
+    let by_level = (0..=level::CURRENT).flat_map(applied);
+    let inputs: Vec<_> = fixed.into_iter().map(own).chain(by_level).collect();
+    let others = [files(), messages::handshake()]
+        .concat()
+        .into_iter()
+        .map(own);
     let mut text = String::new();
-    for (name, bytes) in &samples {
+    for (name, bytes) in inputs.iter().cloned().chain(others) {
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         writeln!(text, "{name}: {digits}").unwrap();
     }

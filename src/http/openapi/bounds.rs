@@ -105,6 +105,7 @@ mod tests {
     /// Fields of requests whose values the server does not limit, except by their type or format.
     const UNLIMITED: &[&str] = &[
         "Acquire.no_expiry",
+        "Acquire.reclaim",
         "AddNode.api",
         "AddNode.peer",
         "BatchRequest.body",

@@ -286,6 +286,7 @@ const showLock = async () => {
   opened.lock = { ...lock, readAt: Date.now() };
   const { holders, queue, delayed_for_ms: delay } = lock;
   const revoked = holders.find((holder) => holder.revoked);
+  suggestCommands(lock.lock, lock.holders_total === 1 ? holders[0].fence : undefined);
   show("lock-now",
     revoked && h("p", { class: "warn" },
       `An operator has revoked this lock. Reason: ${revoked.revoked}`),
@@ -524,6 +525,14 @@ const run = async () => {
 };
 
 const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+/** Shows the operator's commands for one lease, so that a late command spares the next holder. */
+const suggestCommands = (name, fence = "FENCE") => {
+  for (const command of ["revoke", "break"]) {
+    const text = `lockring ${command} ${quoted(name)} --fence ${fence} --reason 'REASON'`;
+    // Replacing the text would clear the user's selection.
+    if ($(command).textContent !== text) $(command).textContent = text;
+  }
+};
 const openLock = (name) => {
   const history = new History((parameters) => readData(`${lockPath(name)}/history`, parameters));
   const timeline = new Timeline({
@@ -541,8 +550,7 @@ const openLock = (name) => {
   open = { name, history, timeline, eventsWanted: 0, wantsEarlier: false };
   for (const list of ["holders", "queue", "history"]) rows[list] = FIRST_ROWS[list];
   $("lock-name").textContent = name;
-  $("revoke").textContent = `lockring revoke ${quoted(name)} --reason 'REASON'`;
-  $("break").textContent = `lockring break ${quoted(name)} --reason 'REASON'`;
+  suggestCommands(name);
   for (const id of ["lock-now", "timeline", "lock-history", "why"]) show(id);
   for (const name of ["lock", "history", "why"]) show(`${name}-error`);
   if (!$("lock").open) $("lock").showModal();

@@ -37,6 +37,7 @@ const LOSSES = {
   broken: "Broken",
   revoked: "Revoked",
   replaced: "Replaced",
+  reclaimed: "Reclaimed",
 };
 const STATES = { held: "Held", released: "Released", lost: "Lost", unknown: "Unknown" };
 

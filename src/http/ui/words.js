@@ -50,6 +50,7 @@ const EVENTS = {
   broken: "Broken by an operator",
   revoked: "Revoked: not released by the deadline",
   replaced: "Replaced: Redis key overwritten with a different value",
+  reclaimed: "Reclaimed by a later request of its owner",
   revoke_requested: "Revocation requested by an operator",
   value_set: "Lease value changed",
   wait_ended: "Left the queue without the lock",
@@ -63,6 +64,7 @@ const SESSION_ENDS = {
   died: "its process died",
   ended_by_operator: "terminated by an operator",
   gave_up: "abandoned by its client",
+  reclaimed: "reclaimed by a later request of its owner",
 };
 export const eventText = (event) => EVENTS[event.cause ?? event.event] ?? event.event;
 export const describe = (event) => {

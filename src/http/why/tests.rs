@@ -82,6 +82,7 @@ impl Log {
             wait_ms: 600_000,
             max_hold_ms,
             value: String::new(),
+            reclaim: false,
         })))
     }
 
@@ -112,6 +113,7 @@ impl Log {
             lock: lock(),
             reason,
             deadline_ms: 0,
+            fence: None,
         })))
     }
 

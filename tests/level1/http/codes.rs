@@ -22,8 +22,10 @@ use super::raw::{TIMEOUT, raw, request};
 #[test]
 fn every_error_code_is_tested_here() {
     // Each test below contains `problem(status, "code")` for the code that it tests.
-    let here = include_str!("codes.rs");
-    for &code in ErrorCode::ALL {
+    let here = concat!(include_str!("codes.rs"), include_str!("reclaim.rs"));
+    // This code needs nodes of two versions, so `processes/upgrade.rs` tests it.
+    let needs_one_node = |code: &&ErrorCode| **code != ErrorCode::UpgradeIncomplete;
+    for code in ErrorCode::ALL.iter().filter(needs_one_node) {
         let provoked = here.contains(&format!("problem({}, \"{code}\")", code.status()));
         assert!(provoked, "{code}");
     }
@@ -96,6 +98,7 @@ async fn request_without_a_key_is_never_stale() {
         let op = Op::Break(Break {
             lock: LockName::parse("free").unwrap(),
             reason: Reason::parse("test").unwrap(),
+            fence: None,
         });
         node.service
             .commit(&proposer, IdempotencyKey::Absent, op, Ok)

@@ -7,6 +7,7 @@ mod batch;
 mod waits;
 mod codes;
 mod leases;
+mod reclaim;
 mod rules;
 mod browsers;
 mod fields;

@@ -230,3 +230,32 @@ async fn requests_above_the_rate_are_rejected() {
     assert_eq!(limits[0], "requests_per_second");
     node.stop().await;
 }
+
+#[tokio::test]
+async fn owner_label_gives_no_access_to_the_lease_of_another_token() {
+    let quotas = Quotas::default();
+    let other = Token {
+        rules: token("a", quotas).rules,
+        ..token("other", quotas)
+    };
+    let node = node_for(vec![token("a", quotas), other, token("b", quotas)]).await;
+    let post = async |token, action, body| {
+        let path = format!("/v1/locks/a%2F1/{action}");
+        call(&node, token, "POST", &path, body).await
+    };
+    let reclaim = || json!({"owner": "ci", "reclaim": true, "ttl_ms": 3_600_000});
+    let release = || json!({"owner": "ci"});
+
+    post("a", "acquire", reclaim()).await.success(200);
+    post("other", "acquire", reclaim())
+        .await
+        .problem(409, "held");
+    post("other", "release", release())
+        .await
+        .problem(412, "fence_stale");
+    post("b", "release", release())
+        .await
+        .problem(403, "forbidden");
+    post("a", "release", release()).await.success(200);
+    node.stop().await;
+}

@@ -1,11 +1,13 @@
 //! Requests that wait for a lock. A client can wait for longer than the node's `poll_window` only
 //! with long polling: it asks for status 202, and then retries the request.
 
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::node::{Node, Options, POLL_WINDOW};
@@ -29,7 +31,7 @@ const NOT_POLLING: [&str; 4] = [
 ];
 
 /// Sends a request. The caller can read the response later, or close the connection.
-async fn begin(node: &Node, path: &str, headers: &str, body: &str) -> TcpStream {
+pub(super) async fn begin(node: &Node, path: &str, headers: &str, body: &str) -> TcpStream {
     let mut stream = TcpStream::connect(node.at).await.unwrap();
     let request = request("POST", path, headers, body);
     stream.write_all(&request).await.unwrap();
@@ -115,8 +117,7 @@ async fn wait_for_a_lock_in_a_delay_times_out_with_the_cause() {
     broken.success(200);
     let late = node.post("/v1/locks/a/acquire", r#"{"wait_ms":60}"#).await;
     let problem = late.problem(408, "wait_timeout");
-    let expected =
-        "no session holds the lock; requests ahead in the queue: 0; the lock is delayed ";
+    let expected = "no session holds `a`; requests ahead in the queue: 0; the lock is delayed ";
     let detail = problem["detail"].as_str().unwrap();
     assert!(detail.starts_with(expected), "{detail}");
     assert_eq!(problem["delay_cause"], "lock_delay");
@@ -270,13 +271,17 @@ async fn acquire_and_disconnect(node: &Node, by: Acquirer, lock: &str, wait_ms: 
         wait_ms,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     };
-    let mut call = Box::pin(node.service.acquire(
-        Proposer::default(),
-        IdempotencyKey::Absent,
-        acquire,
-        Polling::Off,
-    ));
+    disconnect_during(node, Proposer::default(), acquire).await;
+}
+
+async fn disconnect_during(node: &Node, proposer: Proposer, acquire: Acquire) {
+    let mut call =
+        Box::pin(
+            node.service
+                .acquire(proposer, IdempotencyKey::Absent, acquire, Polling::Off),
+        );
     let once = std::future::poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx).is_pending()));
     assert!(once.await, "its command is under way");
 }
@@ -303,6 +308,46 @@ async fn closed_connection_undoes_an_unfinished_acquire() {
     node.lock_until("v", |lock| lock["state"] == "free").await;
     let page = node.get("/v1/sessions").await.success(200);
     assert_eq!(page["sessions"].as_array().unwrap().len(), 0);
+    node.stop().await;
+}
+
+/// Otherwise, reloading a page in the browser would free the lock that the page holds.
+#[tokio::test]
+async fn closed_connection_does_not_undo_the_replacement_of_a_lease() {
+    let node = Node::alone().await;
+    let reclaim = || Acquire {
+        by: new_session(),
+        lock: LockName::parse("page").unwrap(),
+        mode: Mode::Exclusive,
+        wait_ms: 0,
+        max_hold_ms: None,
+        value: String::new(),
+        reclaim: true,
+    };
+    // Without an earlier lease, the request is undone like any other.
+    let before = node.get("/v1/locks/page").await.revision();
+    disconnect_during(&node, Proposer::default(), reclaim()).await;
+    let path = format!("/v1/locks/page?min_revision={}", before + 2);
+    assert_eq!(node.get(&path).await.success(200)["state"], "free");
+
+    let first = node.service.acquire(
+        Proposer::default(),
+        IdempotencyKey::Absent,
+        reclaim(),
+        Polling::Off,
+    );
+    let revision = first.await.unwrap().revision;
+    // The call and its rollback own the proposer's budget, so its end shows that they are done.
+    let (budget, undone) = oneshot::channel::<()>();
+    let proposer = Proposer {
+        budget: Some(Arc::new(budget)),
+        ..Proposer::default()
+    };
+    disconnect_during(&node, proposer, reclaim()).await;
+    undone.await.unwrap_err();
+    let lock = node.get("/v1/locks/page").await;
+    assert_eq!(lock.revision(), revision + 1);
+    assert_eq!(lock.success(200)["holders_total"], 1);
     node.stop().await;
 }
 

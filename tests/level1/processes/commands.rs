@@ -406,3 +406,41 @@ fn status_sends_the_token_only_to_configured_endpoints() {
     let probe = at_member.recv_timeout(TIMEOUT).unwrap();
     assert!(!probe.contains("s3cret"), "{probe}");
 }
+
+#[tokio::test]
+async fn lease_is_reclaimed_released_and_broken_without_its_session() {
+    let cluster = one_node().await;
+    let reclaim = "acquire a --owner ci --reclaim --ttl 1h";
+    let old = json_of(&cluster, reclaim).await["fence"].clone();
+    let new = json_of(&cluster, reclaim).await["fence"].clone();
+    for (command, code) in [
+        (format!("break a --fence {old} --reason test"), 4),
+        (format!("revoke a --fence {old} --reason test"), 4),
+        (format!("release a --owner ci --fence {old}"), 4),
+        (format!("revoke a --fence {new} --reason test"), 0),
+        (reclaim.to_owned(), 4),
+        (format!("break a --fence {new} --reason test"), 0),
+        (reclaim.to_owned(), 0),
+        ("release a --owner ci".to_owned(), 0),
+        ("acquire a --reclaim".to_owned(), 2),
+        ("release a --fence 1".to_owned(), 2),
+    ] {
+        assert_eq!(run(&cluster, &command).await.1, code, "{command}");
+    }
+}
+
+#[tokio::test]
+async fn refusal_shows_the_lock_and_the_value_of_its_holder() {
+    let cluster = one_node().await;
+    json_of(&cluster, "acquire deploy --no-expiry --value freeze\x1b").await;
+    for command in [
+        "acquire deploy",
+        "acquire deploy --wait 1ms",
+        "exec deploy -- true",
+    ] {
+        let error = lockring(&cluster, command).output().unwrap().stderr;
+        let error = String::from_utf8(error).unwrap();
+        assert!(error.contains("`deploy` is held"), "{error}");
+        assert!(error.contains(r#"value is "freeze\u{1b}""#), "{error}");
+    }
+}

@@ -245,3 +245,17 @@ async fn port_in_use_is_reported() {
         "{error}"
     );
 }
+
+/// A new cluster must start at the current feature level.
+#[tokio::test]
+async fn first_request_can_reclaim() {
+    let dev = Dev::start(0, &["--ephemeral"]);
+    let (api, key) = (dev.api(2), fresh_key());
+    let body = json!({"owner": "ci", "reclaim": true, "ttl_ms": 3_600_000});
+    let acquire = async || {
+        api.post_idempotent("/v1/locks/a/acquire", &key, body.clone())
+            .await
+    };
+    despite_elections(acquire).await.expect(200).unwrap();
+    dev.end(Signal::INT).await;
+}

@@ -1,8 +1,10 @@
 //! A rolling upgrade to a version with a newer feature level.
 //!
-//! The old version is the binary that `LOCKRING_OLD` specifies, or the current build by default.
-//! `tests/level3/package` sets the variable to a release binary. There is no next version yet, so a
-//! test build simulates one if `LOCKRING_PLANT` is set to `next-level`.
+//! A test build simulates other versions: the next version if `LOCKRING_PLANT` is `next-level`, and
+//! the first version if it is `first-level`.
+//!
+//! In the upgrade to the next version, the old version is the binary that `LOCKRING_OLD` specifies,
+//! or the current build by default. `tests/level3/package` sets the variable to a release binary.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,8 +13,10 @@ use std::time::Duration;
 use jepsen_lite::{Cluster, isolated_command, wait_for};
 use lockring_client::Client;
 use lockring_core::level::CURRENT;
+use serde_json::json;
 
-use crate::support::calls::LONG;
+use super::commands::run;
+use crate::support::calls::{Caller, LONG, fresh_key};
 use crate::support::{cluster_options, metrics};
 
 /// The feature level that a node uses.
@@ -123,4 +127,59 @@ async fn old_version_is_refused(cluster: &mut Cluster) {
         replace,
     );
     refused.await.unwrap();
+}
+
+/// Checks that node `id` rejects every request of level 1, and names a node that is `behind`.
+async fn assert_gated(cluster: &Cluster, id: u64, behind: &str) {
+    let caller = Caller::of_nodes(cluster, [id]);
+    for (action, body) in [
+        ("acquire", json!({"owner": "ci", "reclaim": true})),
+        ("release", json!({"owner": "ci"})),
+        ("break", json!({"reason": "test", "fence": 1})),
+        (
+            "revoke",
+            json!({"reason": "test", "fence": 1, "deadline_ms": 0}),
+        ),
+    ] {
+        let path = format!("/v1/locks/new/{action}");
+        let refused = caller.post(&path, &fresh_key(), body).await.body;
+        assert_eq!(refused["code"], "upgrade_incomplete", "{refused}");
+        let detail = refused["detail"].as_str().unwrap();
+        assert!(
+            detail.contains(behind) && detail.contains("finish the upgrade"),
+            "{detail}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn new_requests_work_as_soon_as_the_upgrade_is_finished() {
+    let mut options = cluster_options(3);
+    options
+        .environment
+        .push(("LOCKRING_PLANT".into(), "first-level".into()));
+    let mut cluster = Cluster::start(options).await.unwrap();
+    // The lease has no deadline, so the cluster stays idle.
+    assert_eq!(run(&cluster, "acquire old --no-expiry").await.1, 0);
+    let fence = Caller::of(&cluster).held_fence("old").await;
+
+    // Node 2 is rolled back once.
+    for (id, plant) in [(1, "none"), (2, "none"), (2, "first-level"), (2, "none")] {
+        restart_with(&mut cluster, id, NEW, plant).await;
+        cluster.wait_ready(id).await.unwrap();
+        assert_gated(&cluster, 1, "node ").await;
+    }
+    cluster.terminate(3).await.unwrap();
+    assert_gated(&cluster, 2, "node 3 is unreachable").await;
+
+    cluster.set_variable(3, "LOCKRING_PLANT", "none");
+    cluster.restart(3).unwrap();
+    cluster.wait_ready(3).await.unwrap();
+    let body = json!({"owner": "ci", "reclaim": true});
+    let caller = Caller::of_nodes(&cluster, [3]);
+    let first = caller
+        .post("/v1/locks/new/acquire", &fresh_key(), body)
+        .await;
+    assert_eq!(first.status, 200, "{}", first.body);
+    assert_eq!(caller.held_fence("old").await, fence);
 }

@@ -146,7 +146,8 @@ pub(crate) const ORDERED: &[&str] = &[
 /// The layers of the core, lowest first. A module may import from its own layer and lower layers.
 const CORE: &[&[&str]] = &[
     &[
-        "limits", "name", "slot", "time", "fence", "mode", "digest", "paged", "planted", "level",
+        "limits", "name", "slot", "time", "fence", "mode", "codec", "digest", "paged", "planted",
+        "level",
     ],
     &["outcome", "event", "view", "violation"],
     &["dedup", "usage"],

@@ -38,6 +38,53 @@ async fn recipes_work() {
     assert!(!output.contains("never printed"), "{output}");
 }
 
+/// Regression test: when only the failed jobs of a pipeline ran again, they deployed without the
+/// lock.
+#[tokio::test]
+async fn pipeline_can_run_again_but_never_deploys_without_the_lock() {
+    let cluster = three_nodes().await;
+    let page = include_str!("../../../docs/guides/deployments.md");
+    let jobs: Vec<_> = snippets::blocks(page).skip(1).map(|(_, job)| job).collect();
+    let [first, check, last] = jobs[..] else {
+        panic!("{jobs:?}")
+    };
+    let fails = |job| format!("if (\n{job}); then exit 1; fi\n");
+    let script = [
+        // The whole pipeline runs again, and the first attempt's jobs run late.
+        &format!("{first}old=$FENCE\n{first}new=$FENCE FENCE=$old\n"),
+        &fails(check),
+        &fails(last),
+        &format!("FENCE=$new\n{check}{last}"),
+        // Only the middle job runs again.
+        &fails(check),
+    ];
+    let directory = tempfile::tempdir().unwrap();
+    let blocks = script.map(|job| ("sh", job.as_str())).into_iter();
+    snippets::run(blocks, directory.path(), &cluster.endpoints());
+}
+
+#[tokio::test]
+async fn host_reboots_and_editor_takes_over() {
+    let cluster = three_nodes().await;
+    let page = include_str!("../../../docs/guides/reclaiming.md");
+    let page = page.replace("http://127.0.0.1:7420", cluster.api(1).url());
+    let blocks: Vec<_> = snippets::blocks(&page).collect();
+    // The host also boots once without the lock.
+    let before = [("sh", STAND_INS), blocks[1]];
+    let after = [("sh", "lockring locks")];
+    let directory = tempfile::tempdir().unwrap();
+    let blocks = before.into_iter().chain(blocks).chain(after);
+    let output = snippets::run(blocks, directory.path(), &cluster.endpoints());
+    assert!(output.contains("systemctl reboot"), "{output}");
+
+    let (_, locks) = output.rsplit_once("WAITING\n").unwrap();
+    assert!(
+        locks.starts_with("document-7") && locks.contains(" ben "),
+        "{output}"
+    );
+    assert_eq!(locks.lines().count(), 1, "{output}");
+}
+
 #[tokio::test]
 async fn pool_recipes_are_safe_despite_pauses_and_clock_skew() {
     let cluster = three_nodes().await;
@@ -50,7 +97,7 @@ async fn pool_recipes_are_safe_despite_pauses_and_clock_skew() {
 
 /// Programs that print their names and arguments, in place of the tools.
 const STAND_INS: &str = r#"mkdir tools
-for tool in liquibase celery; do
+for tool in liquibase celery systemctl; do
     printf '#!/bin/sh\necho "%s $*"\n' $tool > tools/$tool
 done
 chmod +x tools/*

@@ -165,6 +165,7 @@ async fn call_service(
         | Op::AcquireAll(_)
         | Op::Close(_)
         | Op::Release(_)
+        | Op::ReleaseByOwner(_)
         | Op::Revoke(_)
         | Op::Break(_) => to_response(service.commit(&proposer, key, op, Ok).await),
         // The service issues these commands itself, or has no method for them.

@@ -1,6 +1,6 @@
 //! A client that competes for locks. It uses all modes, and acquires one lock or several at once.
-//! It also sends operator commands, and invalid requests, such as releases of other clients'
-//! leases.
+//! It also reclaims leases, sends operator commands, and sends invalid requests, such as releases
+//! of other clients' leases.
 //!
 //! TTLs, wait times and maximum hold times derive from the same few values, so that they often end
 //! almost together. If the leader is paused for a moment, a lease and a wait can then expire in the
@@ -8,8 +8,8 @@
 
 use lockring_core::{
     Acquire, AcquireAll, Acquirer, Break, Close, EndSession, Fence, LockName, Mode, NewSession, Op,
-    Outcome, Owner, Reason, Refusal, Release, Renew, Renewal, RequestId, Revoke, SessionId, Ttl,
-    Usage, Want, Wants,
+    Outcome, Owner, Reason, Refusal, Release, ReleaseByOwner, Renew, Renewal, RequestId, Revoke,
+    SessionId, Ttl, Usage, Want, Wants,
 };
 
 use crate::clients::{Behaviour, Tenant};
@@ -89,7 +89,19 @@ impl Holder {
     fn choose(&mut self, session: SessionId, rng: &mut Rng, others: &[Lease]) -> Request {
         let read = Request::Read(lock(rng));
         let op = match rng.between(0, 99) {
-            0..20 => return read,
+            0..12 => return read,
+            12..18 => reclaim(rng),
+            18..20 => Op::ReleaseByOwner(ReleaseByOwner {
+                token_id: TENANT.token_id(),
+                owner: owner(rng),
+                lock: reclaimed_lock(),
+                fence: self
+                    .leases
+                    .last()
+                    .map(|lease| lease.fence)
+                    .filter(|_| rng.coin()),
+                once_per_ms: 0,
+            }),
             20..48 => acquire(Acquirer::Session(session), lock(rng), mode(rng), rng),
             48..60 => acquire_all(session, rng),
             60..62 => {
@@ -268,6 +280,15 @@ fn lock(rng: &mut Rng) -> LockName {
     LockName::parse(&name).expect("a short name")
 }
 
+/// The lock that clients reclaim. There is only one, so that they often replace each other.
+fn reclaimed_lock() -> LockName {
+    LockName::parse("lock-1").expect("a short name")
+}
+
+fn owner(rng: &mut Rng) -> Owner {
+    Owner::parse(if rng.coin() { "a" } else { "b" }).expect("a short name")
+}
+
 fn mode(rng: &mut Rng) -> Mode {
     match rng.between(0, 99) {
         0..60 => Mode::Exclusive,
@@ -292,7 +313,7 @@ fn new_session(rng: &mut Rng) -> NewSession {
     NewSession {
         session: SessionId::from_bits(rng.number()),
         ttl: Ttl::parse(*rng.pick(&SPANS_MS)).expect("within the bounds"),
-        owner: Owner::default(),
+        owner: owner(rng),
         token_id: TENANT.token_id(),
         lock_delay_ms,
     }
@@ -319,6 +340,19 @@ fn acquire(by: Acquirer, lock: LockName, mode: Mode, rng: &mut Rng) -> Op {
         wait_ms: wait_ms(rng),
         max_hold_ms: max_hold_ms(rng),
         value: String::new(),
+        reclaim: false,
+    })
+}
+
+fn reclaim(rng: &mut Rng) -> Op {
+    Op::Acquire(Acquire {
+        by: Acquirer::OneLease(new_session(rng)),
+        lock: reclaimed_lock(),
+        mode: Mode::Exclusive,
+        wait_ms: wait_ms(rng),
+        max_hold_ms: max_hold_ms(rng),
+        value: String::new(),
+        reclaim: true,
     })
 }
 
@@ -345,20 +379,28 @@ fn release(session: SessionId, lease: &Lease) -> Op {
     })
 }
 
-/// An operator's command: end a session, break a lock, or revoke its leases.
+/// An operator's command: end a session, or break or revoke one lease or all leases of a lock.
 fn operate(rng: &mut Rng, others: &[Lease]) -> Op {
     let reason = Reason::parse("to see what happens").expect("a short reason");
-    let lock = lock(rng);
+    let (lock, fence) = match others.first().filter(|_| rng.coin()) {
+        Some(lease) => (lease.lock.clone(), Some(lease.fence)),
+        None => (lock(rng), None),
+    };
     match (rng.between(0, 2), others.last()) {
         (0, Some(other)) => Op::EndSession(EndSession {
             session: other.session,
             reason,
         }),
-        (1, _) => Op::Break(Break { lock, reason }),
+        (1, _) => Op::Break(Break {
+            lock,
+            reason,
+            fence,
+        }),
         _ => Op::Revoke(Revoke {
             lock,
             reason,
             deadline_ms: rng.between(0, 400),
+            fence,
         }),
     }
 }

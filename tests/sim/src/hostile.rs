@@ -89,6 +89,7 @@ fn wait(rng: &mut Rng) -> Op {
         wait_ms: 3_000,
         max_hold_ms: None,
         value: "x".repeat(VALUE_BYTES_MAX),
+        reclaim: false,
     })
 }
 

@@ -415,6 +415,7 @@ fn acquire(number: u128) -> Request {
         wait_ms: 0,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     };
     Request::Command(RequestId::from_bits(number), Op::Acquire(acquire))
 }

@@ -450,6 +450,7 @@ async fn acquire(replica: &Replica) -> Option<u64> {
         wait_ms: 0,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     });
     let command = Command::from(op);
     let within = Duration::from_millis(500);

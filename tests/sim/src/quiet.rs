@@ -134,6 +134,7 @@ fn acquire(
         wait_ms,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     });
     match command(world, rng, op)? {
         Outcome::Granted(grant) => Some(grant),

@@ -151,6 +151,11 @@ fn command(request: RequestId, op: &Op) -> Event {
         fence: Some(fence.number()),
         ..plain(f, Some(session))
     };
+    let by_fence = |f: &str, lock: &LockName, fence: Option<Fence>| Event {
+        key: Some(lock.to_string()),
+        fence: fence.map(Fence::number),
+        ..plain(f, None)
+    };
 
     let mut event = match op {
         Op::Open(new) => Event {
@@ -175,6 +180,9 @@ fn command(request: RequestId, op: &Op) -> Event {
             fence,
             ..
         }) => lease("release", *session, lock, *fence),
+        Op::ReleaseByOwner(op) => by_fence("release-by-owner", &op.lock, op.fence),
+        Op::Break(op) => by_fence("break", &op.lock, op.fence),
+        Op::Revoke(op) => by_fence("revoke", &op.lock, op.fence),
         Op::Renew(Renew { sessions }) => plain("renew", sessions.first().copied()),
         Op::Close(Close { session, .. }) => plain("close", Some(*session)),
         Op::EndSession(EndSession { session, .. }) => plain("end-session", Some(*session)),
@@ -197,9 +205,12 @@ fn command(request: RequestId, op: &Op) -> Event {
 fn details(op: &Op) -> Vec<(&'static str, Value)> {
     match op {
         Op::Open(new) => vec![("lock_delay_ms", json!(new.lock_delay_ms))],
-        Op::Acquire(Acquire { mode, wait_ms, .. }) => {
-            vec![("mode", json!(mode)), ("wait_ms", json!(wait_ms))]
-        }
+        Op::Acquire(op) => vec![
+            ("mode", json!(op.mode)),
+            ("wait_ms", json!(op.wait_ms)),
+            ("reclaim", json!(op.reclaim)),
+        ],
+        Op::ReleaseByOwner(op) => vec![("owner", json!(op.owner))],
         Op::AcquireAll(AcquireAll { wants, .. }) => {
             let locks = wants
                 .iter()

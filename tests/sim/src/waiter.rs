@@ -42,6 +42,7 @@ impl Waiter {
                 wait_ms: WAIT_MS,
                 max_hold_ms: None,
                 value: String::new(),
+                reclaim: false,
             }),
             (Some(session), Some(lease)) => Op::Release(Release {
                 session,

@@ -41,6 +41,7 @@ impl Call {
                 new.session = SessionId::from_bits(0);
                 token_id = new.token_id;
             }
+            Op::ReleaseByOwner(release) => token_id = release.token_id,
             Op::Keys(keys) => keys.session = SessionId::from_bits(0),
             _ => {}
         }
@@ -279,11 +280,17 @@ impl Naive {
                 lock,
                 reason,
                 deadline_ms,
+                fence,
             }) => {
                 let deadline_ms = (*deadline_ms).min(limits::REVOKE_MS_MAX);
-                self.revoke(lock, reason, self.clock.plus_ms(deadline_ms))
+                self.revoke(lock, *fence, reason, self.clock.plus_ms(deadline_ms))
             }
-            Op::Break(Break { lock, reason }) => self.break_lock(lock, reason),
+            Op::Break(Break {
+                lock,
+                reason,
+                fence,
+            }) => self.break_lock(lock, *fence, reason),
+            Op::ReleaseByOwner(release) => self.release_by_owner(release),
             Op::EndSession(EndSession { session, reason }) => self.end_session(*session, reason),
             Op::Keys(keys) => self.change_keys(keys),
             Op::Ring(_) => unreachable!("rings have their own tests"),
@@ -298,6 +305,7 @@ impl Naive {
             wait_ms,
             max_hold_ms,
             value,
+            reclaim,
         }) = op
         else {
             unreachable!("only called for an acquire")
@@ -311,6 +319,9 @@ impl Naive {
         };
         match by {
             Acquirer::Session(id) => self.acquire(*id, &wanted),
+            Acquirer::OneLease(new) if *reclaim && *mode == Mode::Exclusive => {
+                self.reclaim(new, &wanted)
+            }
             Acquirer::OneLease(new) => self.acquire_one_lease(new, &wanted),
         }
     }
@@ -349,6 +360,7 @@ impl Naive {
             opened_for,
             is_granted: false,
             is_key: false,
+            reclaimable_by: None,
             ended: None,
         });
         self.emit(EventData::SessionOpened {

@@ -100,6 +100,7 @@ impl Naive {
             Op::Acquire(Acquire { lock, .. })
             | Op::Abandon(Abandon { lock, .. })
             | Op::Release(Release { lock, .. })
+            | Op::ReleaseByOwner(ReleaseByOwner { lock, .. })
             | Op::SetValue(SetValue { lock, .. })
             | Op::Revoke(Revoke { lock, .. })
             | Op::Break(Break { lock, .. }) => vec![lock],

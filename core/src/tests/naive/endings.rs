@@ -15,7 +15,9 @@ impl Naive {
         let starts_delay = session.lock_delay_ms > 0
             && !matches!(
                 cause,
-                LeaseEnd::Released | LeaseEnd::Session(SessionEndCause::Closed)
+                LeaseEnd::Released
+                    | LeaseEnd::Reclaimed
+                    | LeaseEnd::Session(SessionEndCause::Closed | SessionEndCause::Reclaimed)
             );
         self.emit_end(&lease, cause);
         if starts_delay {

@@ -49,6 +49,7 @@ impl Naive {
             fence: Fence::claimed(lease.fence),
             expires_at: self.ends_at(self.session(id).unwrap()),
             hold_until: lease.hold_until,
+            has_replaced: false,
         }
     }
 
@@ -194,10 +195,30 @@ impl Naive {
         });
     }
 
+    /// The leases that an operator's command affects, or the refusal.
+    fn selected(&self, lock: &LockName, only: Option<Fence>) -> Result<Vec<u64>, Outcome> {
+        let mut fences: Vec<_> = self.leases_on(lock).iter().map(|l| l.fence).collect();
+        fences.retain(|fence| only.is_none_or(|only| only.number() == *fence));
+        if only.is_some() && fences.is_empty() {
+            let highest_fence = self.highest_fence(lock);
+            return Err(Outcome::Refused(Refusal::FenceStale { highest_fence }));
+        }
+        Ok(fences)
+    }
+
     /// Revokes the leases of a lock. Each lease ends at the deadline, but not before its session
     /// would expire without another renewal. An existing earlier end time is kept.
-    pub(super) fn revoke(&mut self, lock: &LockName, reason: &Reason, asked: Deadline) -> Outcome {
-        let held: Vec<_> = self.leases_on(lock).iter().map(|l| l.fence).collect();
+    pub(super) fn revoke(
+        &mut self,
+        lock: &LockName,
+        only: Option<Fence>,
+        reason: &Reason,
+        asked: Deadline,
+    ) -> Outcome {
+        let held = match self.selected(lock, only) {
+            Ok(held) => held,
+            Err(stale) => return stale,
+        };
         let mut ends = std::vec![];
         let mut without_expiry = 0;
         for fence in &held {
@@ -239,8 +260,16 @@ impl Naive {
         }
     }
 
-    pub(super) fn break_lock(&mut self, lock: &LockName, reason: &Reason) -> Outcome {
-        let fences: Vec<_> = self.leases_on(lock).iter().map(|l| l.fence).collect();
+    pub(super) fn break_lock(
+        &mut self,
+        lock: &LockName,
+        only: Option<Fence>,
+        reason: &Reason,
+    ) -> Outcome {
+        let fences = match self.selected(lock, only) {
+            Ok(fences) => fences,
+            Err(stale) => return stale,
+        };
         for fence in &fences {
             let reason = reason.clone();
             self.take_lease(*fence, LeaseEnd::Broken { reason });
@@ -249,7 +278,7 @@ impl Naive {
         // longest lock delay.
         let latest = self.clock.plus_ms(limits::LOCK_DELAY_MS_MAX);
         for (_, delay) in self.delays.iter_mut().filter(|(name, _)| name == lock) {
-            if delay.0 > latest {
+            if delay.0 > latest && only.is_none() {
                 *delay = (latest, DelayCause::Broken);
             }
         }

@@ -59,7 +59,7 @@ impl Naive {
                     self.set_key(keys, nth, (Some(*ttl), &value.unwrap(), false));
                 }
                 Some(KeyChange::Break { reason }) => {
-                    self.break_lock(&step.lock, reason);
+                    self.break_lock(&step.lock, None, reason);
                 }
                 Some(KeyChange::Release) => {
                     let lease = self.leases_on(&step.lock)[0];

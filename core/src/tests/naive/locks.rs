@@ -15,7 +15,7 @@ pub(super) struct Wanted<'a> {
 }
 
 impl Wanted<'_> {
-    fn over_limit(&self) -> Option<Refusal> {
+    pub(super) fn over_limit(&self) -> Option<Refusal> {
         let limit = if !is_valid(self.mode) {
             Limit::Permits
         } else if self.value.len() > limits::VALUE_BYTES_MAX {
@@ -98,7 +98,7 @@ impl Naive {
     }
 
     /// Grants a lock to a caller that did not have to wait, and so has no attachment.
-    fn grant_at_once(&mut self, mut wait: Wait) -> Outcome {
+    pub(super) fn grant_at_once(&mut self, mut wait: Wait) -> Outcome {
         wait.attachment = 0;
         self.grant(&wait)
     }
@@ -180,7 +180,7 @@ impl Naive {
         })
     }
 
-    fn new_wait(&self, session: SessionId, wanted: &Wanted<'_>) -> Wait {
+    pub(super) fn new_wait(&self, session: SessionId, wanted: &Wanted<'_>) -> Wait {
         Wait {
             session,
             ticket: self.revision,

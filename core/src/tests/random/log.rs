@@ -103,6 +103,7 @@ impl Log {
         }
         let entry = Entry {
             commands,
+            level: level::CURRENT,
             idempotency_window: self.idempotency_window,
             ..Entry::tick(stamped, ClusterTime(at), at + 1)
         };
@@ -165,7 +166,9 @@ impl Log {
             return Op::Open(self.new_session(id));
         }
 
-        match self.rng.random_range(0..112) {
+        match self.rng.random_range(0..126) {
+            123.. => self.release_by_owner(),
+            112.. => self.reclaim(),
             100.. => self.keys(),
             0..3 => {
                 // Reuse a session ID, which the state machine must reject.
@@ -203,15 +206,24 @@ impl Log {
             65..76 => self.abandon(),
             76..88 => self.release(),
             88..94 => self.set_value(),
-            94..96 => Op::Revoke(Revoke {
-                lock: self.lock(),
-                reason: self.reason(),
-                deadline_ms: [0, 300, u64::MAX][self.rng.random_range(0..3)],
-            }),
-            96..98 => Op::Break(Break {
-                lock: self.lock(),
-                reason: self.reason(),
-            }),
+            94..96 => {
+                let (lock, fence) = self.lock_or_lease();
+                Op::Revoke(Revoke {
+                    lock,
+                    reason: self.reason(),
+                    deadline_ms: [0, 300, u64::MAX][self.rng.random_range(0..3)],
+                    fence,
+                })
+            }
+            96..98 => {
+                let (lock, fence) = self.lock_or_lease();
+                let reason = self.reason();
+                Op::Break(Break {
+                    lock,
+                    reason,
+                    fence,
+                })
+            }
             _ => Op::EndSession(EndSession {
                 session: self.session(),
                 reason: self.reason(),
@@ -277,7 +289,56 @@ impl Log {
             wait_ms: self.wait(),
             max_hold_ms: self.hold(),
             value: self.value(),
+            // The option has no effect in most of these requests.
+            reclaim: self.rng.random_bool(0.1),
         })
+    }
+
+    /// A reclaim, usually with the same identity as the other reclaims.
+    fn reclaim(&mut self) -> Op {
+        self.drawn += 1;
+        let mut new = self.new_session(session(self.drawn));
+        let mut name = self.lock();
+        if self.rng.random_bool(0.7) {
+            (name, new.token_id, new.owner) = usual_identity();
+        }
+        Op::Acquire(Acquire {
+            by: Acquirer::OneLease(new),
+            lock: name,
+            mode: Mode::Exclusive,
+            wait_ms: self.wait(),
+            max_hold_ms: self.hold(),
+            value: self.value(),
+            reclaim: true,
+        })
+    }
+
+    fn release_by_owner(&mut self) -> Op {
+        let (mut lock, fence) = self.lock_or_lease();
+        let NewSession {
+            mut token_id,
+            mut owner,
+            ..
+        } = self.new_session(session(0));
+        if self.rng.random_bool(0.6) {
+            (lock, token_id, owner) = usual_identity();
+        }
+        Op::ReleaseByOwner(ReleaseByOwner {
+            token_id,
+            owner,
+            lock,
+            fence,
+            once_per_ms: [0, 0, 300][self.rng.random_range(0..3)],
+        })
+    }
+
+    /// A lock, in half of the cases with the fencing token of one of its recent leases.
+    fn lock_or_lease(&mut self) -> (LockName, Option<Fence>) {
+        if self.rng.random_bool(0.5) {
+            return (self.lock(), None);
+        }
+        let (_, lock, fence) = self.lease();
+        (lock, Some(fence))
     }
 
     fn mode(&mut self) -> Mode {
@@ -491,4 +552,9 @@ impl Log {
             }
         }
     }
+}
+
+/// The lock, access token and owner of most reclaims.
+fn usual_identity() -> (LockName, TokenId, Owner) {
+    (lock("a"), TokenId::default(), Owner::parse("a").unwrap())
 }

@@ -26,7 +26,7 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
             },
         }),
         "acquire" => acquire(words, Acquirer::Session(words.session(1))),
-        "alone" => acquire(words, Acquirer::OneLease(words.new_session())),
+        "alone" | "reclaim" => acquire(words, Acquirer::OneLease(words.new_session())),
         "all" => Op::AcquireAll(AcquireAll {
             session: words.session(1),
             wants: wants(words),
@@ -44,6 +44,13 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
             fence: fence(words),
             once_per_ms: words.number("period").unwrap_or(0),
         }),
+        "owner-release" => Op::ReleaseByOwner(ReleaseByOwner {
+            token_id: words.token_id(),
+            owner: Owner::parse(words.plain[1]).unwrap(),
+            lock: words.lock(),
+            fence: words.number("fence").map(Fence::claimed),
+            once_per_ms: 0,
+        }),
         "value" => Op::SetValue(SetValue {
             session: words.session(1),
             lock: words.lock(),
@@ -54,10 +61,12 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
             lock: super::super::lock(words.plain[1]),
             reason: reason(words),
             deadline_ms: words.number("deadline").unwrap(),
+            fence: words.number("fence").map(Fence::claimed),
         }),
         "break" => Op::Break(Break {
             lock: super::super::lock(words.plain[1]),
             reason: reason(words),
+            fence: words.number("fence").map(Fence::claimed),
         }),
         "end" => Op::EndSession(EndSession {
             session: words.session(1),
@@ -77,6 +86,7 @@ fn acquire(words: &Words<'_>, by: Acquirer) -> Op {
         wait_ms: words.number("wait").unwrap_or(0),
         max_hold_ms: words.number("hold"),
         value: value(words),
+        reclaim: words.plain[0] == "reclaim",
     })
 }
 

@@ -13,7 +13,13 @@ pub(super) fn repeats(data: &EventData, reply: &Reply) -> bool {
         (Outcome::Opened { session: of, .. }, EventData::SessionOpened { session, .. }) => {
             of == session
         }
-        (Outcome::Granted(of), EventData::Granted { grant, .. }) => of == grant,
+        (Outcome::Granted(of), EventData::Granted { grant, .. }) => {
+            *grant
+                == Grant {
+                    has_replaced: false,
+                    ..*of
+                }
+        }
         (Outcome::GrantedAll(all), EventData::Granted { lock, grant, .. }) => {
             let is = |row: &LeaseRow| row.lock == *lock && row.fence == grant.fence;
             all.session == grant.session && all.leases.iter().any(is)
@@ -74,7 +80,12 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             format!("closed{}", rows.collect::<String>())
         }
         Outcome::Granted(grant) => format!(
-            "granted {}{} fence={} until={}{}",
+            "{} {}{} fence={} until={}{}",
+            if grant.has_replaced {
+                "reclaimed"
+            } else {
+                "granted"
+            },
             name_of(grant.session),
             lease_mode_text(grant.mode, grant.index),
             grant.fence,
@@ -149,6 +160,8 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::StaleRequest => "refused stale_request".to_string(),
         Refusal::Ring(refusal) => ring::refusal(refusal),
         Refusal::InvariantViolated { lock } => format!("refused invariant_violated {lock}"),
+        Refusal::Superseded { lock } => format!("refused {lock} superseded"),
+        Refusal::Revoked { lock } => format!("refused {lock} revoked"),
         Refusal::KeyChanged { lock } => format!("refused {lock} changed"),
         Refusal::LeaseEnded { lock, fence } => format!("refused lease_ended {lock} fence={fence}"),
     }
@@ -210,6 +223,7 @@ fn end_text(cause: &LeaseEnd) -> String {
         LeaseEnd::Broken { reason } => format!("break({reason})"),
         LeaseEnd::Revoked { reason } => format!("revoke({reason})"),
         LeaseEnd::Replaced => "replaced".to_string(),
+        LeaseEnd::Reclaimed => "reclaim".to_string(),
     }
 }
 
@@ -221,6 +235,7 @@ fn gone_text(gone: SessionEndCause) -> &'static str {
         SessionEndCause::GaveUp => "gave_up",
         SessionEndCause::Died => "died",
         SessionEndCause::EndedByOperator => "operator",
+        SessionEndCause::Reclaimed => "reclaimed",
     }
 }
 
@@ -343,6 +358,7 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Opened { .. } => "opened".to_string(),
         Outcome::Renewed(_) => "renewed".to_string(),
         Outcome::Closed { .. } => "closed".to_string(),
+        Outcome::Granted(grant) if grant.has_replaced => "reclaimed".to_string(),
         Outcome::Granted(_) => "granted".to_string(),
         Outcome::GrantedAll(_) => "granted all".to_string(),
         Outcome::Queued(_) => "queued".to_string(),
@@ -363,6 +379,8 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Refused(Refusal::RequestIdReused) => "key_reused".to_string(),
         Outcome::Refused(Refusal::StaleRequest) => "stale_request".to_string(),
         Outcome::Refused(Refusal::LeaseEnded { .. }) => "lease_ended".to_string(),
+        Outcome::Refused(Refusal::Superseded { .. }) => "superseded".to_string(),
+        Outcome::Refused(Refusal::Revoked { .. }) => "revoked".to_string(),
         Outcome::Ring(_) => "ring".to_string(),
         Outcome::KeysChanged => "keys changed".to_string(),
         Outcome::Refused(Refusal::InvariantViolated { .. }) => "invariant_violated".to_string(),

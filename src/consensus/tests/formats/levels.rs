@@ -99,7 +99,7 @@ fn mistakes(samples: &[(Paths, u8)], earlier: &str) -> Vec<String> {
 
 fn samples() -> Vec<(Paths, u8)> {
     let sample = |op: Op| (Paths::of(&op), op.rules().level);
-    operations().into_iter().map(sample).collect()
+    operations().into_iter().flatten().map(sample).collect()
 }
 
 /// Returns the `operations.txt` of this version.

@@ -149,7 +149,7 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         sample("kinds of streams", &[wire::APPEND, wire::SNAPSHOT]),
         sample(
             "command",
-            &(Some("trace"), TokenId::default(), &entry().commands[0]),
+            &(Some("trace"), TokenId::default(), &entry(0).commands[0]),
         ),
         sample("refusals", &refusals()),
         sample("change", &join),

@@ -17,6 +17,7 @@ fn granted(revision: u64, lock: &str) -> Event {
                 hold_until: None,
                 fence: Fence::claimed(revision),
                 expires_at: ClusterTime(0),
+                has_replaced: false,
             },
             owner: Owner::default(),
             waited_ms: 0,

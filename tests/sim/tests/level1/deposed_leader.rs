@@ -37,6 +37,7 @@ fn acquire(number: u128, session: u128) -> Request {
         wait_ms: 0,
         max_hold_ms: None,
         value: String::new(),
+        reclaim: false,
     });
     command(number, op)
 }

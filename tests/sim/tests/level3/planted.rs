@@ -47,6 +47,16 @@ fn finds_a_release_that_ignores_the_owner() {
 }
 
 #[test]
+fn finds_a_break_that_ignores_the_fence() {
+    finds("operator-ignores-fence", 0, &["takeover"]);
+}
+
+#[test]
+fn finds_a_reclaim_that_ignores_the_owner() {
+    finds("reclaim-ignores-owner", 0, &["takeover"]);
+}
+
+#[test]
 fn finds_fences_from_the_wall_clock() {
     let rules = ["mutual-exclusion", "the audit passes"];
     finds("wall-clock-fence", 0, &rules);
