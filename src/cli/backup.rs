@@ -78,7 +78,7 @@ impl Backup {
 
         let progress = print::progress("checking the backup");
         file.sync_all().context("cannot write the backup")?;
-        let contents = Contents::of_backup(partial).context("the download is corrupt")?;
+        let contents = Contents::of_backup(partial).context("cannot verify the download")?;
         self.check_may_replace(&contents)?;
         // The rename is durable only after an fsync of the directory.
         fs::rename(partial, &self.output)

@@ -98,8 +98,12 @@ pub enum ProposeError {
     /// The command needs a higher feature level than the cluster uses, and had no effect.
     #[error(
         "this request needs a feature that the cluster enables only when all of its nodes support \
-         it, and node {node} {}; finish the upgrade, then try again",
-        if *is_reachable { "runs an older version of lockring" } else { "is unreachable" }
+         it, and node {node} {}",
+        if *is_reachable {
+            "runs an older version of lockring; finish the upgrade, then try again"
+        } else {
+            "is unreachable; to finish the upgrade, start, replace or remove that node"
+        }
     )]
     UpgradeIncomplete {
         /// A member that keeps the cluster at its level.

@@ -86,7 +86,8 @@ fn abandon_op(lock: LockName, wait: &QueuedRequest, client: ClientKind) -> Op {
         session: wait.session,
         lock,
         attachment: wait.attachment,
-        // The attachment equals the ticket only for the call that created the wait.
+        // The attachment equals the ticket only for the call that created the wait. A reclaim that
+        // has taken over a wait thus keeps its lease too, which its owner can reclaim again.
         keeps_lease: client != ClientKind::WithoutKey || wait.attachment != wait.ticket,
     })
 }

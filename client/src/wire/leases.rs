@@ -2,7 +2,7 @@
 //! revoke and break locks.
 
 use lockring_core::{Fence, Owner, Reason, SessionId};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Body of `POST /v1/locks/{name}/release`. Exactly one of `session` and `owner` is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +19,8 @@ pub struct Release {
     /// Fencing token of the lease. Required with `session`. If you omit it with `owner`, a delayed
     /// request can release a newer lease of that owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "not_null")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub fence: Option<Fence>,
     /// Period in milliseconds for a job that should run once per period, at most 366 days. The lock
     /// is delayed, and cannot be acquired again, until this time has elapsed since the lease was
@@ -80,6 +82,8 @@ pub struct Revoke {
     /// Fencing token of the lease to revoke. If that lease has ended, the request fails with
     /// `fence_stale`. Default: revoke all leases of the lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "not_null")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub fence: Option<Fence>,
 }
 
@@ -113,6 +117,8 @@ pub struct Break {
     /// Fencing token of the lease to end. If that lease has already ended, the request fails with
     /// `fence_stale`. Default: end all leases of the lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "not_null")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub fence: Option<Fence>,
 }
 
@@ -127,4 +133,10 @@ pub struct Broken {
     /// `Idempotency-Key`.
     #[serde(default)]
     pub replayed: bool,
+}
+
+/// Rejects `null` as a fencing token. Omitting the token widens a request to other leases, whereas
+/// `null` usually means that a script has failed to look the token up.
+fn not_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Fence>, D::Error> {
+    Fence::deserialize(from).map(Some)
 }

@@ -1,5 +1,6 @@
 //! The serde deserializer. It decodes containers itself, and leaves primitive values to postcard.
 
+use postcard::de_flavors::Slice;
 use serde::de::value::U32Deserializer;
 use serde::de::{DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -8,23 +9,35 @@ use super::{Error, ZERO};
 
 type Result<T> = core::result::Result<T, Error>;
 
-/// Reads values from the start of `bytes`.
+/// Reads values from a slice.
 pub(super) struct Decoder<'de> {
-    pub(super) bytes: &'de [u8],
+    input: postcard::Deserializer<'de, Slice<'de>>,
 }
 
 impl<'de> Decoder<'de> {
-    fn primitive<T: Deserialize<'de>>(&mut self) -> Result<T> {
-        let (value, rest) = postcard::take_from_bytes(self.bytes).map_err(|_| Error::Malformed)?;
-        self.bytes = rest;
-        Ok(value)
+    #[inline]
+    pub(super) fn new(bytes: &'de [u8]) -> Self {
+        let input = postcard::Deserializer::from_bytes(bytes);
+        Self { input }
     }
 
+    /// Returns the bytes that have not been read.
+    pub(super) fn rest(self) -> Result<&'de [u8]> {
+        self.input.finalize().map_err(|_| Error::Malformed)
+    }
+
+    #[inline]
+    fn primitive<T: Deserialize<'de>>(&mut self) -> Result<T> {
+        T::deserialize(&mut self.input).map_err(|_| Error::Malformed)
+    }
+
+    #[inline]
     fn elements(&mut self, left: usize) -> Elements<'_, 'de> {
         let decoder = self;
         Elements { decoder, left }
     }
 
+    #[inline]
     fn fields<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
         let count: u8 = self.primitive()?;
         let mut fields = Fields(self.elements(count.into()));
@@ -38,6 +51,7 @@ impl<'de> Decoder<'de> {
 
 macro_rules! primitives {
     ($($method:ident => $visit:ident,)*) => {$(
+        #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
             visitor.$visit(self.primitive()?)
         }
@@ -70,6 +84,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         Err(Error::Malformed)
     }
 
+    #[inline]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         if self.primitive()? {
             visitor.visit_some(self)
@@ -86,6 +101,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         visitor.visit_unit()
     }
 
+    #[inline]
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
         visitor.visit_newtype_struct(self)
     }
@@ -111,6 +127,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         visitor.visit_seq(self.elements(length))
     }
 
+    #[inline]
     fn deserialize_struct<V>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value>
     where
         V: Visitor<'de>,
@@ -141,6 +158,7 @@ struct Elements<'a, 'de> {
 impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
     type Error = Error;
 
+    #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         if self.left == 0 {
             return Ok(None);
@@ -149,9 +167,9 @@ impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
         seed.deserialize(&mut *self.decoder).map(Some)
     }
 
-    /// The hint is capped, so that a corrupt length cannot cause a large allocation.
+    /// A corrupt length cannot cause a large allocation, because serde reserves at most 1 MiB.
     fn size_hint(&self) -> Option<usize> {
-        Some(self.left.min(self.decoder.bytes.len()))
+        Some(self.left)
     }
 }
 
@@ -173,9 +191,10 @@ struct Fields<'a, 'de>(Elements<'a, 'de>);
 impl<'de> SeqAccess<'de> for Fields<'_, 'de> {
     type Error = Error;
 
+    #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         if self.0.left == 0 {
-            return seed.deserialize(&mut Decoder { bytes: ZERO }).map(Some);
+            return seed.deserialize(&mut Decoder::new(ZERO)).map(Some);
         }
         self.0.next_element_seed(seed)
     }

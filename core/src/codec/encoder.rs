@@ -1,8 +1,8 @@
 //! The serde serializer. It encodes containers itself, and leaves primitive values to postcard.
 
 use alloc::vec::Vec;
-use core::mem::take;
 
+use postcard::ser_flavors::Flavor;
 use postcard::{Error, Result};
 use serde::{Serialize, Serializer, ser};
 
@@ -14,18 +14,20 @@ pub(super) struct Encoder<'a> {
 }
 
 impl<'a> Encoder<'a> {
+    #[inline]
     fn primitive(&mut self, value: &(impl Serialize + ?Sized)) -> Result<()> {
-        *self.bytes = postcard::to_extend(value, take(self.bytes))?;
-        Ok(())
+        postcard::serialize_with_flavor(value, Append(self.bytes))
     }
 
     /// Writes the number that precedes the contents of a container: its length, or the index of an
     /// enum variant.
+    #[inline]
     fn prefix(&mut self, number: impl Serialize) -> Result<&mut Self> {
         self.primitive(&number)?;
         Ok(self)
     }
 
+    #[inline]
     fn start_struct(&mut self) -> Fields<'_, 'a> {
         let count_at = self.bytes.len();
         self.bytes.push(0);
@@ -38,8 +40,37 @@ impl<'a> Encoder<'a> {
     }
 }
 
+/// Lets postcard append to a vector that it does not own.
+struct Append<'a>(&'a mut Vec<u8>);
+
+impl Flavor for Append<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<()> {
+        // Most numbers have one byte, which is not worth a call to `memcpy`.
+        match bytes {
+            [byte] => self.0.push(*byte),
+            _ => self.0.extend_from_slice(bytes),
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn finalize(self) -> Result<()> {
+        Ok(())
+    }
+}
+
 macro_rules! primitives {
     ($($method:ident($type:ty),)*) => {$(
+        #[inline]
         fn $method(self, value: $type) -> Result<()> {
             self.primitive(&value)
         }
@@ -68,39 +99,48 @@ impl<'e, 'a> Serializer for &'e mut Encoder<'a> {
         serialize_u128(u128), serialize_i128(i128), serialize_f32(f32), serialize_f64(f64),
     }
 
+    #[inline]
     fn is_human_readable(&self) -> bool {
         false
     }
 
+    #[inline]
     fn serialize_bytes(self, value: &[u8]) -> Result<()> {
         self.prefix(value.len())?.bytes.extend_from_slice(value);
         Ok(())
     }
 
+    #[inline]
     fn serialize_none(self) -> Result<()> {
         self.primitive(&false)
     }
 
+    #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
         value.serialize(self.prefix(true)?)
     }
 
+    #[inline]
     fn serialize_unit(self) -> Result<()> {
         Ok(())
     }
 
+    #[inline]
     fn serialize_unit_struct(self, _: &str) -> Result<()> {
         Ok(())
     }
 
+    #[inline]
     fn serialize_unit_variant(self, _: &str, index: u32, _: &str) -> Result<()> {
         self.primitive(&index)
     }
 
+    #[inline]
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<()> {
         value.serialize(self)
     }
 
+    #[inline]
     fn serialize_newtype_variant<T>(self, _: &str, index: u32, _: &str, value: &T) -> Result<()>
     where
         T: Serialize + ?Sized,
@@ -108,30 +148,37 @@ impl<'e, 'a> Serializer for &'e mut Encoder<'a> {
         value.serialize(self.prefix(index)?)
     }
 
+    #[inline]
     fn serialize_seq(self, length: Option<usize>) -> Result<Self> {
         self.prefix(length.ok_or(Error::SerializeSeqLengthUnknown)?)
     }
 
+    #[inline]
     fn serialize_map(self, length: Option<usize>) -> Result<Self> {
         self.serialize_seq(length)
     }
 
+    #[inline]
     fn serialize_tuple(self, _: usize) -> Result<Self> {
         Ok(self)
     }
 
+    #[inline]
     fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self> {
         Ok(self)
     }
 
+    #[inline]
     fn serialize_tuple_variant(self, _: &str, index: u32, _: &str, _: usize) -> Result<Self> {
         self.prefix(index)
     }
 
+    #[inline]
     fn serialize_struct(self, _: &str, _: usize) -> Result<Fields<'e, 'a>> {
         Ok(self.start_struct())
     }
 
+    #[inline]
     fn serialize_struct_variant(
         self,
         _: &str,
@@ -150,10 +197,12 @@ macro_rules! sequences {
             type Ok = ();
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+            $(#[inline]
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
                 value.serialize(&mut **self)
             })*
 
+            #[inline]
             fn end(self) -> Result<()> {
                 Ok(())
             }
@@ -181,6 +230,7 @@ pub(super) struct Fields<'e, 'a> {
 }
 
 impl Fields<'_, '_> {
+    #[inline]
     fn write(&mut self, value: &(impl Serialize + ?Sized)) -> Result<()> {
         let start = self.encoder.bytes.len();
         value.serialize(&mut *self.encoder)?;
@@ -201,14 +251,17 @@ macro_rules! structs {
             type Ok = ();
             type Error = Error;
 
+            #[inline]
             fn serialize_field<T: Serialize + ?Sized>(&mut self, _: &str, value: &T) -> Result<()> {
                 self.write(value)
             }
 
+            #[inline]
             fn skip_field(&mut self, _: &str) -> Result<()> {
                 self.write(&0_u8)
             }
 
+            #[inline]
             fn end(self) -> Result<()> {
                 self.encoder.bytes.truncate(self.end);
                 Ok(())

@@ -96,9 +96,9 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Error> {
 /// # Errors
 /// Returns an [`Error`] unless `bytes` starts with the encoding of a `T`.
 pub fn decode_prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), Error> {
-    let mut decoder = Decoder { bytes };
+    let mut decoder = Decoder::new(bytes);
     let value = T::deserialize(&mut decoder)?;
-    Ok((value, decoder.bytes))
+    Ok((value, decoder.rest()?))
 }
 
 /// Why bytes cannot be decoded.

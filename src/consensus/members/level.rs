@@ -131,8 +131,10 @@ impl ReplicaInner {
     /// flood of handshakes.
     async fn recent_oldest_member(&self) -> OldestMember {
         let mut recent = self.oldest_member.lock().await;
+        // An operator may have just removed the member that was behind.
+        let is_member = |id| self.links.member(id).is_some() || self.rejoining().contains_key(&id);
         match *recent {
-            Some((at, oldest)) if now() < at + CHECK_INTERVAL => oldest,
+            Some((at, oldest)) if now() < at + CHECK_INTERVAL && is_member(oldest.id) => oldest,
             _ => {
                 let oldest = self.oldest_member().await;
                 *recent = Some((now(), oldest));

@@ -47,15 +47,18 @@ impl ReplicaInner {
             return;
         }
         let mut role = self.role.clone();
+        let mut last_error = None;
         while role
             .wait_until(|role| role.has_applied_own_term)
             .await
             .is_ok()
         {
             sleep(STEP_INTERVAL).await;
-            if let Err(error) = self.take_repair_step().await {
+            let error = self.take_repair_step().await.err();
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 tracing::warn!(%error, "cannot re-add a member yet");
             }
+            last_error = error;
         }
     }
 
@@ -91,6 +94,7 @@ impl ReplicaInner {
             .into_iter()
             .filter(|member| has_other_incarnation(&self.links.peer(member.id)))
             .map(|MemberStatus { id, api, peer, .. }| (id, Addresses { api, peer }));
+        let mut result = Ok(());
         for (id, addresses) in with_new_directory.chain(self.rejoining()) {
             let target = Target {
                 id,
@@ -102,14 +106,17 @@ impl ReplicaInner {
             if self.majority(Some(id)).is_ok()
                 && let Ok(welcome) = self.links.dialer.handshake(&target).await
                 && (welcome.position.log_end == 0 || self.links.member(id).is_none())
-                && self.check_level(id, &welcome).is_ok()
-                && let Some(_permit) = try_permit()
             {
-                audit(id, "re-adding the node as a learner");
-                return self.add_learner(id, addresses, welcome.incarnation).await;
+                // A node with an old version must not block the other replacements.
+                if let Err(too_old) = self.check_level(id, &welcome) {
+                    result = Err(too_old);
+                } else if let Some(_permit) = try_permit() {
+                    audit(id, "re-adding the node as a learner");
+                    return self.add_learner(id, addresses, welcome.incarnation).await;
+                }
             }
         }
-        Ok(())
+        result
     }
 }
 

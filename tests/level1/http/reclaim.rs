@@ -114,6 +114,13 @@ async fn incomplete_or_contradictory_requests_are_invalid() {
             "reclaim",
             json!({"reclaim": true, "session": session}),
         ),
+        ("break", "fence", json!({"reason": "test", "fence": null})),
+        (
+            "revoke",
+            "fence",
+            json!({"reason": "test", "fence": null, "deadline_ms": 0}),
+        ),
+        ("release", "fence", json!({"owner": "ci", "fence": null})),
         ("release", "session", json!({"fence": 1})),
         ("release", "fence", json!({"session": session})),
         (

@@ -16,7 +16,7 @@ use lockring_core::level::CURRENT;
 use serde_json::json;
 
 use super::commands::run;
-use crate::support::calls::{Caller, LONG, fresh_key};
+use crate::support::calls::{Caller, LONG, despite_elections, fresh_key};
 use crate::support::{cluster_options, metrics};
 
 /// The feature level that a node uses.
@@ -129,6 +129,23 @@ async fn old_version_is_refused(cluster: &mut Cluster) {
     refused.await.unwrap();
 }
 
+/// Starts a cluster whose nodes support only level 0.
+async fn first_version() -> Cluster {
+    let mut options = cluster_options(3);
+    options
+        .environment
+        .push(("LOCKRING_PLANT".into(), "first-level".into()));
+    Cluster::start(options).await.unwrap()
+}
+
+async fn assert_reclaims(caller: &Caller) {
+    let body = json!({"owner": "ci", "reclaim": true, "ttl_ms": 3_600_000});
+    let granted = caller
+        .post("/v1/locks/new/acquire", &fresh_key(), body)
+        .await;
+    assert_eq!(granted.status, 200, "{}", granted.body);
+}
+
 /// Checks that node `id` rejects every request of level 1, and names a node that is `behind`.
 async fn assert_gated(cluster: &Cluster, id: u64, behind: &str) {
     let caller = Caller::of_nodes(cluster, [id]);
@@ -154,11 +171,7 @@ async fn assert_gated(cluster: &Cluster, id: u64, behind: &str) {
 
 #[tokio::test]
 async fn new_requests_work_as_soon_as_the_upgrade_is_finished() {
-    let mut options = cluster_options(3);
-    options
-        .environment
-        .push(("LOCKRING_PLANT".into(), "first-level".into()));
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = first_version().await;
     // The lease has no deadline, so the cluster stays idle.
     assert_eq!(run(&cluster, "acquire old --no-expiry").await.1, 0);
     let fence = Caller::of(&cluster).held_fence("old").await;
@@ -175,11 +188,22 @@ async fn new_requests_work_as_soon_as_the_upgrade_is_finished() {
     cluster.set_variable(3, "LOCKRING_PLANT", "none");
     cluster.restart(3).unwrap();
     cluster.wait_ready(3).await.unwrap();
-    let body = json!({"owner": "ci", "reclaim": true});
     let caller = Caller::of_nodes(&cluster, [3]);
-    let first = caller
-        .post("/v1/locks/new/acquire", &fresh_key(), body)
-        .await;
-    assert_eq!(first.status, 200, "{}", first.body);
+    assert_reclaims(&caller).await;
     assert_eq!(caller.held_fence("old").await, fence);
+}
+
+#[tokio::test]
+async fn removing_the_last_old_node_finishes_the_upgrade() {
+    let mut cluster = first_version().await;
+    for id in [1, 2] {
+        restart_with(&mut cluster, id, NEW, "none").await;
+        cluster.wait_ready(id).await.unwrap();
+    }
+    assert_gated(&cluster, 1, "node ").await;
+    let caller = Caller::of_nodes(&cluster, [1]);
+    let removed =
+        despite_elections(async || cluster.api(1).delete("/v1/cluster/nodes/3").await).await;
+    assert!([200, 404].contains(&removed.status), "{}", removed.body);
+    assert_reclaims(&caller).await;
 }

@@ -48,13 +48,21 @@ async fn pipeline_can_run_again_but_never_deploys_without_the_lock() {
     let [first, check, last] = jobs[..] else {
         panic!("{jobs:?}")
     };
-    let fails = |job| format!("if (\n{job}); then exit 1; fi\n");
+    let fails = |job: &str| format!("if (\n{job}); then exit 1; fi\n");
     let script = [
         // The whole pipeline runs again, and the first attempt's jobs run late.
         &format!("{first}old=$FENCE\n{first}new=$FENCE FENCE=$old\n"),
         &fails(check),
         &fails(last),
-        &format!("FENCE=$new\n{check}{last}"),
+        &format!("FENCE=$new\n{check}"),
+        // The check must also fail if `lockring` fails, even in a shell without `pipefail`.
+        &fails(&format!(
+            "set +o pipefail; export LOCKRING_ENDPOINTS=' '\n{check}"
+        )),
+        &format!(
+            "lockring revoke deploy/staging --reason test\n{}{last}",
+            fails(check)
+        ),
         // Only the middle job runs again.
         &fails(check),
     ];
