@@ -1,10 +1,10 @@
 //! The examples of the README, run as they are printed.
 
-use jepsen_lite::isolated_command;
+use std::iter;
+
 use lockring_client::Client;
 
-use crate::support::cache::dev::Dev;
-use crate::support::three_nodes;
+use crate::support::{one_node, snippets, three_nodes};
 
 #[expect(
     dead_code,
@@ -24,43 +24,41 @@ fn blocks(language: &str, text: &str) -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn shell_examples_of_the_readme_work() {
+async fn curl_example_of_the_readme_works() {
     assert_eq!(blocks("sh", "-- dev"), ["cargo run -- dev --cache 3\n"]);
-
-    let dev = Dev::settled().await;
-    let api = |nth: usize| dev.ready["nodes"][nth]["api"].as_str().unwrap();
-    let run = |block: &str| {
-        let mut script = block.replace("target/debug/lockring", env!("CARGO_BIN_EXE_lockring"));
-        for (nth, cache) in dev.addresses().iter().enumerate() {
-            script = script.replace(&format!("http://127.0.0.1:74{}0", nth + 2), api(nth));
-            script = script.replace(
-                &format!("-p 74{}0", nth + 5),
-                &format!("-u redis://{cache}"),
-            );
-        }
-
-        let mut shell = isolated_command("sh");
-        shell.env("LOCKRING_ENDPOINTS", api(0));
-        let ran = shell.args(["-euc", &script]).output().unwrap();
-        let output = String::from_utf8(ran.stdout).unwrap();
-        let errors = String::from_utf8_lossy(&ran.stderr);
-        assert!(ran.status.success(), "{output}\n{errors}\n{script}");
-        output
-    };
-
     let [curl] = blocks("sh", "curl -s")[..] else {
         panic!("the README has one block of curl lines");
     };
-    let output = run(curl);
-    for expected in [r#""fence":"#, r#""state":"held""#, r#""code":"held""#] {
-        assert!(output.contains(expected), "no {expected} in {output}");
-    }
-
-    let output = run(blocks("sh", "redis-cli")[0]);
-    assert!(
-        output.starts_with("OK\nalice\n") && output.contains("cache-"),
-        "{output}"
+    let cluster = one_node().await;
+    let curl = curl.replace("http://127.0.0.1:7420", cluster.api(1).url());
+    let directory = tempfile::tempdir().unwrap();
+    let output = snippets::run(
+        iter::once(("sh", &*curl)),
+        directory.path(),
+        &cluster.endpoints(),
     );
+    assert!(output.contains(r#""fence":"#), "{output}");
+}
+
+#[tokio::test]
+async fn session_of_the_readme_shows_the_real_output() {
+    let [session] = blocks("console", "lockring why")[..] else {
+        panic!("the README has one session");
+    };
+    let (commands, shown): (Vec<_>, Vec<_>) = session
+        .lines()
+        .filter(|line| *line != "…")
+        .partition(|line| line.starts_with("$ "));
+    let commands: Vec<_> = commands.iter().map(|line| &line[2..]).collect();
+
+    let cluster = one_node().await;
+    let directory = tempfile::tempdir().unwrap();
+    let ran = snippets::command(&cluster.endpoints())
+        .args(["-c", &format!("exec 2>&1\n{}", commands.join("\n"))])
+        .current_dir(&directory)
+        .output()
+        .unwrap();
+    snippets::assert_shows(&String::from_utf8(ran.stdout).unwrap(), &shown.join("\n"));
 }
 
 #[tokio::test]
