@@ -223,10 +223,20 @@ const summary = (lease) => [
   stateText(lease),
 ].filter(Boolean).join(", ");
 
+/** How many characters at the end of an owner label remain visible in a narrow column. */
+const OWNER_END = 8;
+/** Cuts a long label in the middle, because the pods of a Deployment differ only at the end. */
+const holderLabel = (lease) => {
+  const characters = [...(lease.owner ?? "")];
+  const end = characters.splice(Math.max(OWNER_END, characters.length - OWNER_END)).join("");
+  const start = characters.join("") || who(lease);
+  return h("span", { class: "holder" }, h("span", {}, start), h("span", {}, end));
+};
+
 const row = (lease, attributes, bars) => {
   const data = { "data-fence": lease.fence, "data-state": lease.state };
   return h("button", { class: "row", "aria-label": summary(lease), ...data, ...attributes },
-    h("span", { title: lease.owner }, h("span", {}, who(lease)), h("small", {}, modeTag(lease))),
+    h("span", { title: lease.owner }, holderLabel(lease), h("small", {}, modeTag(lease))),
     bars,
     h("span", {}, lease.waitedMs === 0 ? soft("–") : durationText(lease.waitedMs)),
     h("span", {}, durationText(lease.heldMs)),
