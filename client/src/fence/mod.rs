@@ -40,7 +40,7 @@
 //!   reject a holder whose lease is valid, because the other lock has a higher token.
 //! - An equal token is accepted, so that a holder can write more than once. Tasks that share a
 //!   guard are therefore not protected from each other.
-//! - Tokens from different clusters are not comparable. Use only one cluster for each resource.
+//! - Clusters that run side by side issue unrelated tokens. Use only one cluster for each resource.
 //! - Each holder of a shared lock or a semaphore has a different token, so only the latest holder
 //!   would be able to write. Let these holders only read, or protect their writes with an exclusive
 //!   lock. The exception is a resource pool, in which the holder of one permit can write to the

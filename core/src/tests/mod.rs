@@ -6,6 +6,7 @@ mod dedup;
 mod fairness;
 mod formats;
 mod naive;
+mod periods;
 mod random;
 mod rings;
 mod safety;

@@ -11,6 +11,7 @@ import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
@@ -75,19 +76,20 @@ class PagesTest {
             executor);
     done.get();
 
+    var scheduled = Instant.parse("2027-01-04T02:00:00Z");
     for (int run = 0; run < 2; run++) {
-      var free = client.tryLock("reports/hourly");
+      var free = client.tryLock("reports/" + scheduled);
       if (free.isPresent()) {
         try (var lease = free.get()) {
           write(lease.fence());
-          lease.complete(Duration.ofHours(1));
+          lease.complete(Duration.ofHours(2));
         }
       }
     }
 
-    try (var lease = client.lock(LockRequest.of("reports/hourly"), Duration.ZERO)) {
+    try (var lease = client.lock(LockRequest.of("reports/" + scheduled), Duration.ZERO)) {
       write(lease.fence());
-      lease.complete(Duration.ofHours(1));
+      lease.complete(Duration.ofHours(2));
     } catch (LockTimeoutException e) {
       assertEquals("once_per", e.delayCause().orElse("still running"));
     }
