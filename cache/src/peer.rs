@@ -9,7 +9,7 @@
 //! The peer replies with its own nonce. Each side then [proves](Peers::proof) that it knows the
 //! password. The proof also covers the identity of the called node, because a different process may
 //! now be listening at that node's address. After the handshake, both sides send frames: a `u32`
-//! length, followed by a [`RequestFrame`] or a [`ResponseFrame`] in the encoding of [`codec`].
+//! length, followed by a [`RequestFrame`] or a [`ResponseFrame`], encoded with [`mod@codec`].
 //!
 //! # Failure detection
 //!

@@ -50,6 +50,7 @@
 //!         fence: Fence::claimed(1),
 //!         expires_at: ClusterTime(11_000),
 //!         hold_until: None,
+//!         has_replaced: false,
 //!     })
 //! );
 //!

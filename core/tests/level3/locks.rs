@@ -162,6 +162,7 @@ impl State {
             wait_ms: 60_000,
             max_hold_ms: None,
             value: String::new(),
+            reclaim: false,
         });
 
         let request = Some(request);
@@ -299,6 +300,7 @@ impl Model for World {
                     lock: lock(),
                     reason: Reason::parse("why").unwrap(),
                     deadline_ms: 0,
+                    fence: None,
                 }));
             }
             Action::ChangeLeader => state.cluster.change_leader(),

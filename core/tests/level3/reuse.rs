@@ -94,6 +94,7 @@ impl State {
                 wait_ms: 0,
                 max_hold_ms: None,
                 value: String::new(),
+                reclaim: false,
             }),
             Message::Release(fence) => Op::Release(Release {
                 session,
@@ -248,6 +249,7 @@ impl Model for World {
                     lock: lock(),
                     reason,
                     deadline_ms: 0,
+                    fence: None,
                 }));
             }
             Action::Tick => state.cluster.tick(),

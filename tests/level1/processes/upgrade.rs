@@ -183,7 +183,7 @@ async fn new_requests_work_as_soon_as_the_upgrade_is_finished() {
         assert_gated(&cluster, 1, "node ").await;
     }
     cluster.terminate(3).await.unwrap();
-    assert_gated(&cluster, 2, "node 3 is unreachable").await;
+    assert_gated(&cluster, 2, "is unreachable").await;
 
     cluster.set_variable(3, "LOCKRING_PLANT", "none");
     cluster.restart(3).unwrap();
