@@ -39,6 +39,6 @@ spec:
           annotations:
             summary: No backup of {{ $job }} has succeeded for {{ .Values.monitoring.backupAgeHoursMax }} hours
             action: Read the log of the last job of the CronJob {{ $name }}-backup.
-            runbook_url: https://lockring.github.io/lockring/docs/operations/troubleshooting.html#lockringbackupisold
+            runbook_url: https://lockring.github.io/lockring/docs/operations/alerts.html#lockringbackupisold
     {{- end }}
 {{- end }}

@@ -3,8 +3,13 @@
 use super::assert_none;
 use super::tree::{rust_files, workspace};
 
-const GUIDE: &str = "docs/operations/troubleshooting.md";
-const GUIDE_URL: &str = "https://lockring.github.io/lockring/docs/operations/troubleshooting.html";
+const RUNBOOKS: &str = "docs/operations/alerts.md";
+const RUNBOOKS_URL: &str = "https://lockring.github.io/lockring/docs/operations/alerts.html";
+const GUIDE_PAGES: [&str; 3] = [
+    "docs/operations/troubleshooting.md",
+    "docs/operations/log-messages.md",
+    RUNBOOKS,
+];
 const ALERT_FILES: [&str; 2] = [
     "cluster/chart/alerts.yaml",
     "cluster/chart/templates/monitoring.yaml",
@@ -16,17 +21,17 @@ const COMMANDS: &[&str] = &["chown", "journalctl", "kubectl", "lockring"];
 #[test]
 fn every_alert_links_to_its_section_of_the_troubleshooting_guide() {
     let tree = workspace();
-    let guide = tree.read(GUIDE);
+    let page = tree.read(RUNBOOKS);
     for file in ALERT_FILES {
         let rules = tree.read(file);
         let alerts: Vec<&str> = rules.split("- alert: ").skip(1).collect();
         assert!(!alerts.is_empty(), "{file} defines no alerts");
         for alert in alerts {
             let name = alert.lines().next().unwrap();
-            let link = format!("runbook_url: {GUIDE_URL}#{}\n", name.to_lowercase());
+            let link = format!("runbook_url: {RUNBOOKS_URL}#{}\n", name.to_lowercase());
             assert!(alert.contains(&link), "{name} lacks {link}");
-            let heading = format!("\n### {name}\n");
-            assert!(guide.contains(&heading), "{GUIDE} has no section {name}");
+            let heading = format!("\n## {name}\n");
+            assert!(page.contains(&heading), "{RUNBOOKS} has no section {name}");
         }
     }
 }
@@ -43,7 +48,8 @@ fn messages_in_the_troubleshooting_guide_occur_in_the_source_code() {
         .lines()
         .filter(|line| line.contains('"') && !line.trim_start().starts_with("//"))
         .collect();
-    let guide = workspace().read(GUIDE);
+    let tree = workspace();
+    let guide = GUIDE_PAGES.map(|page| tree.read(page)).concat();
     let messages: Vec<&str> = guide
         .split("```")
         .step_by(2)
@@ -55,7 +61,7 @@ fn messages_in_the_troubleshooting_guide_occur_in_the_source_code() {
         messages
             .into_iter()
             .filter(|message| !code.iter().any(|line| contains_message(line, message)))
-            .map(|message| format!("{GUIDE} quotes `{message}`, which is not in the source code")),
+            .map(|message| format!("`{message}` is in the guide, but not in the source code")),
     );
 }
 
