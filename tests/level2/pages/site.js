@@ -23,6 +23,8 @@ const SEARCHES = {
   "rolling upgrade": "operations/upgrades",
   "disaster recovery": "operations/disaster-recovery",
   troubleshooting: "operations/troubleshooting",
+  "log messages": "operations/log-messages",
+  runbook: "operations/alerts",
   "cache miss": "cache/behavior",
   rebalance: "concepts/sharding",
 };
