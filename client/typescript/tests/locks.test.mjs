@@ -299,9 +299,8 @@ describe("client", { concurrency: true }, () => {
     assert.deepEqual(await exit, [0, null]);
   });
 
-  it("releases its lock after SIGTERM, as the guide shows", async () => {
-    const pages = ["README.md", "guide.md"].map((name) => readFile(directory + name, "utf8"));
-    const readme = (await Promise.all(pages)).join("");
+  it("releases its lock after SIGTERM, as the README shows", async () => {
+    const readme = await readFile(`${directory}README.md`, "utf8");
     const [first, ...others] = Array.from(readme.matchAll(/```ts\n(.*?)```/gs), ([, code]) => code);
     const blocks = others.map((code) => code.replace(/^((?:import .*\n)*)([^]*)/, "$1{\n$2}"));
     const examples = [first, ...blocks].join("\n");
