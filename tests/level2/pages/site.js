@@ -62,8 +62,17 @@ async function checkDiagrams(page) {
   assert.ok(total > 0, "the site has no diagrams");
 }
 
+async function checkComparisonTable(page) {
+  await page.goto(urlOf("docs/getting-started/comparison.html"));
+  const excess = await page.locator(".table-wrapper").first().evaluate((wrapper) => {
+    return wrapper.scrollWidth - wrapper.clientWidth;
+  });
+  assert.equal(excess, 0, `the comparison table is ${excess} px wider than the page`);
+}
+
 open(urlOf("index.html"), async (page) => {
   await checkLayout(page, "site");
   await checkSearch(page);
   await checkDiagrams(page);
+  await checkComparisonTable(page);
 });
