@@ -45,7 +45,8 @@ impl Why {
         if self.options.json {
             print::json(&why)
         } else {
-            print::line(why.explanation.join("\n"))
+            // The first sentence states the cause, and the details are indented below it.
+            print::line(why.explanation.join("\n  "))
         }
     }
 }

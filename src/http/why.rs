@@ -116,6 +116,15 @@ struct Lease {
     next: Option<wire::Event>,
 }
 
+/// The likely reason behind the recorded cause of a lease's end.
+#[derive(Clone, Copy, Debug)]
+struct RootCause {
+    /// The end of the explanation's first sentence.
+    clause: &'static str,
+    /// The evidence, and what remains uncertain.
+    detail: &'static str,
+}
+
 impl Search {
     /// Updates the search with the next event.
     fn read(&mut self, event: &Event, query: &wire::WhyQuery) {
@@ -275,7 +284,7 @@ impl Lease {
         self.end.at_ms.saturating_sub(earlier.0)
     }
 
-    /// Describes how the lease ended, and then what happened before its end.
+    /// States the cause in one sentence, and then describes what happened before the lease ended.
     fn sentences(&self) -> impl Iterator<Item = String> {
         let revocation = self.earlier.revocation.as_ref().map(|(wall_ms, reason)| {
             format!(
@@ -283,7 +292,8 @@ impl Lease {
                 timestamp::format(*wall_ms)
             )
         });
-        let ending = [Some(self.describe_end()), revocation, self.likely_reason()];
+        let detail = self.root_cause().map(|cause| cause.detail.to_owned());
+        let ending = [Some(self.describe_cause()), revocation, detail];
         let before = [
             Some(self.describe_grant()),
             Some(self.describe_renewal()),
@@ -292,7 +302,7 @@ impl Lease {
         ending.into_iter().chain(before).flatten()
     }
 
-    fn describe_end(&self) -> String {
+    fn describe_cause(&self) -> String {
         let end = &self.end;
         let is_at_limit = self
             .earlier
@@ -311,10 +321,7 @@ impl Lease {
             Cause::Closed => "released the lock by closing its session",
             Cause::GaveUp => "considered the lock lost and abandoned it",
             Cause::Expired => "lost the lock: its session expired",
-            Cause::Died => {
-                "lost the lock: a process on the same host reported that the holder's process had \
-                 died"
-            }
+            Cause::Died => "lost the lock: its host reported that the holder's process had died",
             Cause::MaxHold => {
                 "lost the lock: the lease reached the maximum hold time that the holder had set"
             }
@@ -337,15 +344,14 @@ impl Lease {
             _ => unreachable!("clippy checks that all variants are listed"),
         };
 
-        let time = timestamp::format(end.wall_ms);
         let holder = describe_holder(end.owner.as_ref(), end.session.as_ref());
-        let reason = reason.map(|reason| format!(" (\"{reason}\")"));
-        format!("At {time}, {holder} {what}{}.", reason.unwrap_or_default())
+        let reason = reason.map_or_else(String::new, |reason| format!(" (\"{reason}\")"));
+        let root_cause = self.root_cause().map_or("", |cause| cause.clause);
+        format!("{holder} {what}{reason}{root_cause}.")
     }
 
-    /// Describes the likely root cause behind the recorded cause, if there is a plausible
-    /// candidate.
-    fn likely_reason(&self) -> Option<String> {
+    /// Returns the likely root cause behind the recorded cause, if there is a plausible candidate.
+    fn root_cause(&self) -> Option<RootCause> {
         let ttl_ms = self.times.ttl.ms();
         // Clients renew after each third of the TTL.
         let two_renewals_ms = ttl_ms / 3 * 2;
@@ -354,55 +360,68 @@ impl Lease {
         let cause = self.end.cause?;
         let has_stopped = self.is_released() || self.was_given_up() || cause == Cause::Died;
 
-        let text = match cause {
-            _ if has_stopped && is_revoked => {
-                "A holder stops when its lease is revoked, so the revocation is the likely reason."
-            }
-            _ if self.has_long_outage() => {
-                "This followed a cluster outage, during which the holder could not renew its \
-                 session. The cluster cannot tell whether the holder gave up because of the outage \
-                 or had also failed."
-            }
-            _ if self.is_near_max_hold() => "The lease had almost reached its maximum hold time.",
-            Cause::GaveUp if !is_overdue => {
-                "The holder's renewals reached the cluster, so the responses must have arrived too \
-                 late, unless the holder had lost another lock. Check for slow disks on the nodes \
-                 and for network problems."
-            }
-            Cause::Expired if is_revoked => {
-                "A Redis client cannot extend a revoked lock. Any other kind of holder had either \
-                 stopped because of the revocation or stopped renewing for another reason."
-            }
+        Some(match cause {
+            _ if has_stopped && is_revoked => RootCause {
+                clause: " after a revocation",
+                detail: "A holder stops when its lease is revoked, so the revocation is the likely \
+                         reason.",
+            },
+            _ if self.has_long_outage() => RootCause {
+                clause: " after a cluster outage",
+                detail: "The holder could not renew its session during the outage. The cluster \
+                         cannot tell whether the holder gave up because of the outage or had also \
+                         failed.",
+            },
+            _ if self.is_near_max_hold() => RootCause {
+                clause: " shortly before its maximum hold time",
+                detail: "A holder stops ahead of that limit, so the limit is the likely reason.",
+            },
+            // The holder has never renewed, so nothing points to late responses.
+            Cause::GaveUp if !is_overdue && self.times.renewed == self.times.since => return None,
+            Cause::GaveUp if !is_overdue => RootCause {
+                clause: ", although its renewals reached the cluster",
+                detail: "The responses must have arrived too late, unless the holder had lost \
+                         another lock. Check for slow disks on the nodes and for network problems.",
+            },
+            Cause::Expired if is_revoked => RootCause {
+                clause: " after a revocation",
+                detail: "A Redis client cannot extend a revoked lock. Any other kind of holder had \
+                         either stopped because of the revocation or stopped renewing for another \
+                         reason.",
+            },
             // The TTL is so short that a stall too brief to be recorded as an outage can make the
             // holder miss two renewals.
             Cause::Expired | Cause::GaveUp if two_renewals_ms <= Outage::gap_ms_max(ttl_ms) => {
-                "No renewal arrived before the deadline. With such a short TTL, the cluster cannot \
-                 tell whether the holder had stopped renewing or the cluster itself had stalled \
-                 briefly."
+                RootCause {
+                    clause: " after no renewal had arrived in time",
+                    detail: "With such a short TTL, the cluster cannot tell whether the holder had \
+                             stopped renewing or the cluster itself had stalled briefly.",
+                }
             }
-            Cause::Expired | Cause::GaveUp => {
-                "The holder had stopped renewing its session. The cluster cannot tell whether the \
-                 holder was paused, partitioned from the cluster, dead with no reaper to report \
-                 it, rejected by a quota, or not trying to renew."
-            }
-            Cause::Died if is_overdue => {
-                "The holder had already stopped renewing its session. The cluster cannot tell \
-                 whether the holder was dead by then, or was paused or partitioned and was killed \
-                 for that reason."
-            }
+            Cause::Expired | Cause::GaveUp => RootCause {
+                clause: " after the holder had stopped renewing",
+                detail: "The cluster cannot tell whether the holder was paused, partitioned from \
+                         the cluster, dead with no reaper to report it, rejected by a quota, or \
+                         not trying to renew.",
+            },
+            Cause::Died if is_overdue => RootCause {
+                clause: " after the holder had stopped renewing",
+                detail: "The cluster cannot tell whether the holder was dead by then, or was \
+                         paused or partitioned and was killed for that reason.",
+            },
             _ => return None,
-        };
-        Some(text.to_owned())
+        })
     }
 
     fn describe_grant(&self) -> String {
+        let end = timestamp::format(self.end.wall_ms);
         let time = match self.earlier.grant {
             Some(GrantEvent { wall_ms, .. }) => {
                 let length = duration::format(self.end.wall_ms.saturating_sub(wall_ms));
-                format!("for {length}, since {}", timestamp::format(wall_ms))
+                format!("for {length}, from {} to {end}", timestamp::format(wall_ms))
             }
             None => format!(
-                "for at least {}",
+                "for at least {}, until {end}",
                 duration::format(self.ms_since(self.times.since))
             ),
         };
@@ -418,7 +437,7 @@ impl Lease {
         let Some(ttl) = times.ttl.limited().map(duration::format) else {
             return "The session did not require renewals.".to_owned();
         };
-        if times.renewed <= times.since {
+        if times.renewed == times.since {
             return format!("The session's TTL was {ttl}, and no renewal arrived after the grant.");
         }
         let since_renewal_ms = self.ms_since(times.renewed);
@@ -436,6 +455,13 @@ impl Lease {
             ),
         };
         let since_renewal = duration::format(since_renewal_ms);
+        // A grant does not restart the TTL of an existing session.
+        if times.renewed < times.since {
+            return format!(
+                "The session's TTL was {ttl}. The session was opened or last renewed before the \
+                 grant, and {since_renewal} before the lease ended, {when}."
+            );
+        }
         format!(
             "The session's TTL was {ttl}, and its last renewal arrived {since_renewal} before the \
              lease ended, {when}."

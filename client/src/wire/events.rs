@@ -248,7 +248,8 @@ pub struct WhyQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Why {
-    /// The explanation, as English sentences. The wording can change in later versions.
+    /// The explanation, as English sentences: first a summary, and then the details. The wording
+    /// can change in later versions.
     pub explanation: Vec<String>,
     /// The event that ended the lease. Omitted if the history contains no such event.
     #[serde(default, skip_serializing_if = "Option::is_none")]

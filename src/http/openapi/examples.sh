@@ -254,9 +254,9 @@ curl http://127.0.0.1:7420/v1/locks/report-2/break \
 curl http://127.0.0.1:7420/v1/locks/report-2/why
 #> {
 #>   "explanation": [
-#>     "At 2026-12-17 08:22:12.480Z, worker-2 (session 16269cb4) lost the lock: an operator broke it (\"worker-2 does not respond\").",
+#>     "worker-2 (session 16269cb4) lost the lock: an operator broke it (\"worker-2 does not respond\").",
 #>     "An operator had revoked the lease at 2026-12-17 08:22:12.391Z: \"maintenance at 18:00\".",
-#>     "The holder held the lock with fencing token 8172372361221 for 696ms, since 2026-12-17 08:22:11.784Z.",
+#>     "The holder held the lock with fencing token 8172372361221 for 696ms, from 2026-12-17 08:22:11.784Z to 2026-12-17 08:22:12.480Z.",
 #>     "The session's TTL was 10m00s, and no renewal arrived after the grant.",
 #>     "From then until the lease ended, the cluster had no leader change and never stalled for more than 7s.",
 #>     "The lock was not acquired again.",

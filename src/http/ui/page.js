@@ -11,7 +11,7 @@ import { History, PAGE_EVENTS, leasesOf } from "./history.js";
 import { SLOTS, circle, colour, moves } from "./ring.js";
 import { Timeline } from "./timeline.js";
 import {
-  DELAYS, describe, heldBy, indexText, lockLink, modeText, permitsText, soft, who,
+  DELAYS, describe, explanationText, heldBy, indexText, lockLink, modeText, permitsText, soft, who,
 } from "./words.js";
 
 const REFRESH_MS = 2000;
@@ -360,7 +360,7 @@ const showWhy = async (fence) => {
   const { name } = open;
   const explanation = await explain(name, fence);
   if (open?.name !== name) return;
-  show("why", explanation.map((sentence) => h("p", {}, sentence)));
+  show("why", explanationText(explanation));
   $("why").scrollIntoView({ block: "nearest" });
 };
 

@@ -12,7 +12,7 @@
 // forbids inline styles.
 
 import { $, count, h, number, preciseDuration, preciseTime, show, svg, time } from "./elements.js";
-import { eventText, modeText, soft, who } from "./words.js";
+import { eventText, explanationText, modeText, soft, who } from "./words.js";
 
 const VISIBLE_ROWS = 12;
 /** With more concurrent holders than this, the overview draws multiple holders in one lane. */
@@ -259,7 +259,7 @@ const details = (lease, explanation) => {
       "Unknown, because this node's history has a gap",
   };
   return h("div", { class: "details" },
-    h("div", { role: "status" }, explanation.map((sentence) => h("p", {}, sentence))),
+    h("div", { role: "status" }, explanationText(explanation)),
     h("dl", {}, Object.entries(facts).map(([name, value]) =>
       value && [h("dt", {}, name), h("dd", {}, value)])));
 };

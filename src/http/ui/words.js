@@ -78,3 +78,9 @@ export const describe = (event) => {
     details.length > 0 && h("small", {}, details.join(" · ")),
   ];
 };
+
+/** Shows the explanation of a lost lock. Its first sentence states the cause. */
+export const explanationText = ([cause, ...details]) => cause &&
+  h("div", { class: "explanation" },
+    h("p", {}, cause),
+    h("ul", {}, details.map((sentence) => h("li", {}, sentence))));

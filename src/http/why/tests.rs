@@ -27,6 +27,16 @@ fn session(number: u128) -> SessionId {
     SessionId::from_bits(number << 96)
 }
 
+fn new_session(number: u128) -> NewSession {
+    NewSession {
+        session: session(number),
+        ttl: Ttl::parse(10_000).unwrap(),
+        owner: Owner::parse(&format!("worker-{number}")).unwrap(),
+        token_id: TokenId::default(),
+        lock_delay_ms: 0,
+    }
+}
+
 impl Log {
     /// Session 1 holds the lock, and has renewed its session after 3 s.
     fn held(max_hold_ms: Option<u64>) -> Self {
@@ -69,14 +79,12 @@ impl Log {
     }
 
     fn acquire(&mut self, number: u128, max_hold_ms: Option<u64>) -> &mut Self {
+        self.acquire_by(Acquirer::OneLease(new_session(number)), max_hold_ms)
+    }
+
+    fn acquire_by(&mut self, by: Acquirer, max_hold_ms: Option<u64>) -> &mut Self {
         self.apply(Some(Op::Acquire(Acquire {
-            by: Acquirer::OneLease(NewSession {
-                session: session(number),
-                ttl: Ttl::parse(10_000).unwrap(),
-                owner: Owner::parse(&format!("worker-{number}")).unwrap(),
-                token_id: TokenId::default(),
-                lock_delay_ms: 0,
-            }),
+            by,
             lock: lock(),
             mode: self.mode,
             wait_ms: 600_000,
@@ -221,11 +229,12 @@ fn assert_causes(log: &Log, expected: &[&str]) {
 fn expiry_is_explained_with_holder_renewal_leader_and_successor() {
     let why = Log::held(None).acquire(2, None).work(12).why();
     let expected = [
-        "At 00:00:13.000Z, worker-1 (session 00000001) lost the lock: its session expired.",
-        "The holder had stopped renewing its session. The cluster cannot tell whether the holder \
-         was paused, partitioned from the cluster, dead with no reaper to report it, rejected by a \
-         quota, or not trying to renew.",
-        "The holder held the lock with fencing token 1 for 13s, since 00:00:00.000Z.",
+        "worker-1 (session 00000001) lost the lock: its session expired after the holder had \
+         stopped renewing.",
+        "The cluster cannot tell whether the holder was paused, partitioned from the cluster, dead \
+         with no reaper to report it, rejected by a quota, or not trying to renew.",
+        "The holder held the lock with fencing token 1 for 13s, from 00:00:00.000Z to \
+         00:00:13.000Z.",
         "The session's TTL was 10s, and its last renewal arrived 10s before the lease ended, at \
          00:00:03.000Z.",
         "From then until the lease ended, the cluster had no leader change and never stalled for \
@@ -235,6 +244,26 @@ fn expiry_is_explained_with_holder_renewal_leader_and_successor() {
         "The lock is currently held by worker-2 (session 00000002).",
     ];
     assert_eq!(why, expected.join("\n"));
+}
+
+#[test]
+fn renewal_that_arrived_while_the_request_was_queued_is_counted() {
+    let mut log = Log::held(None);
+    log.apply(Some(Op::Open(new_session(2))));
+    log.acquire_by(Acquirer::Session(session(2)), None);
+    log.work(1).renew(2).work(6).close(1).work(4);
+    let renewal = "last renewed before the grant, and 10s before the lease ended, at 00:00:04.000Z";
+    assert_has(&log.why(), &["with fencing token 2 for 4s", renewal]);
+}
+
+#[test]
+fn first_sentence_names_the_root_cause() {
+    let held = || Log::held(None);
+    let first = |log: &Log| log.why().lines().next().unwrap().to_owned();
+    assert_has(&first(held().pause(15)), &["after a cluster outage"]);
+    assert_has(&first(held().revoke().close(1)), &["after a revocation"]);
+    assert_has(&first(held().work(1).give_up()), &["renewals reached"]);
+    assert_has(&first(Log::held(Some(3_100)).close(1)), &["maximum hold"]);
 }
 
 #[test]
@@ -258,6 +287,7 @@ fn causes_are_told_apart_also_if_the_holder_stops_by_itself() {
     assert_causes(held().restart(15).work(10), &["outage"]);
     assert_causes(held().restart(15).work(1).renew(1).give_up(), &["outage"]);
     assert_causes(held().work(1).give_up(), &["slow disks"]);
+    assert_causes(Log::default().acquire(1, None).work(1).give_up(), &[]);
     assert_causes(held().work(8).give_up(), &["stopped renewing"]);
     assert_causes(held().revoke().give_up(), &["revoked"]);
     assert_causes(Log::held(Some(3_100)).give_up(), &["maximum hold"]);
@@ -270,7 +300,7 @@ fn outages_survive_a_snapshot_and_are_added_up() {
     assert_has(
         &why,
         &[
-            "for 1m14s, since 00:00:00.000Z",
+            "for 1m14s, from 00:00:00.000Z to 00:01:14.000Z",
             "arrived 10s before the lease ended, plus the duration of any leader change",
             "Between 00:00:03.000Z and 00:01:06.000Z",
             "leader for up to 1m01s",

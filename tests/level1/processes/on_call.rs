@@ -79,7 +79,7 @@ async fn why_tells_the_causes_of_lost_locks_apart_on_every_node() {
             .await;
         assert_eq!(
             answer["explanation"],
-            json!(why.lines().collect::<Vec<_>>())
+            json!(why.lines().map(str::trim).collect::<Vec<_>>())
         );
     }
 }
