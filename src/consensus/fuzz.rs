@@ -1,6 +1,6 @@
 //! Fuzz target for messages between nodes, the log and snapshots; see `tests/fuzz`.
 
-use lockring_core::{Command, Entry, Machine, Reply, limits};
+use lockring_core::{Entry, Machine, Reply, limits};
 use openraft::EntryPayload;
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -10,7 +10,7 @@ use super::batching::batcher::CommitError;
 use super::log::store;
 use super::raft::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 use super::status::NodeReport;
-use super::wire::{Change, Pong, PreVote, ReadIndex, decode};
+use super::wire::{Change, Pong, PreVote, Proposal, ReadIndex, decode};
 
 /// Decodes `input` as every type that a node receives or stores. Applies any decoded commands to a
 /// state machine, and then checks that a snapshot of the result can be decoded.
@@ -37,8 +37,8 @@ pub fn message(input: &[u8]) {
     let mut apply = |entry: &Entry| machine.apply(entry.stamp.term, entry);
     let tick = Entry::tick(0, later, 0);
     apply(&tick);
-    if let Ok((_, command)) = decode::<(Option<&str>, Command)>(input) {
-        let commands = vec![command];
+    if let Ok(proposal) = decode::<Proposal<'_>>(input) {
+        let commands = vec![proposal.command.into_owned()];
         apply(&Entry { commands, ..tick });
     }
     let request = decode::<AppendEntriesRequest<Types>>(input);

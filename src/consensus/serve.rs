@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
-use lockring_core::{Command, NodeId};
+use lockring_core::NodeId;
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, StreamAppendResult, TransferLeaderRequest, VoteRequest,
 };
@@ -107,11 +107,12 @@ impl ReplicaInner {
         // deadline, which may be earlier.
         let deadline = self.deadline(COMMIT_TIMEOUT);
 
-        let (context, token_id, command): (Option<&str>, _, Command) = wire::decode(body)?;
+        let proposal: wire::Proposal<'_> = wire::decode(body)?;
         let span = tracing::trace_span!(target: "trace", "commit", from = from.id);
-        trace::continue_from(&span, context);
+        trace::continue_from(&span, proposal.trace);
 
-        let scheduling = Scheduling::of(token_id, &command, &self.applied.machine);
+        let command = proposal.command.into_owned();
+        let scheduling = Scheduling::of(proposal.token_id, &command, &self.applied.machine);
         let result = self
             .batcher
             .commit(scheduling, command, deadline)

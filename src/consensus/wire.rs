@@ -5,8 +5,10 @@
 //! so a sender may use an addition only at the [feature level](lockring_core::level) that has
 //! introduced it.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
-use lockring_core::{ClusterTime, NodeId, codec};
+use lockring_core::{ClusterTime, Command, NodeId, TokenId, codec};
 use serde::{Deserialize, Serialize};
 
 use super::raft::LogId;
@@ -60,6 +62,16 @@ pub(super) const SNAPSHOT: u8 = 2;
 
 /// The format version, which is the first byte of every body.
 const VERSION: u8 = 6;
+
+/// A command that a follower forwards to the leader.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Proposal<'a> {
+    /// The trace context of the request, if the request is traced.
+    pub(super) trace: Option<&'a str>,
+    /// The access token in whose queue the command waits for the log.
+    pub(super) token_id: TokenId,
+    pub(super) command: Cow<'a, Command>,
+}
 
 /// The response to a ping: the status of the responding node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,6 +10,7 @@
 //! Additional commands would only queue at the leader, and would cause head-of-line blocking for
 //! other tokens on the connection.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -189,7 +190,12 @@ impl ReplicaInner {
         permit: OwnedSemaphorePermit,
         within: Duration,
     ) -> Result<Reply, CommitError> {
-        let proposal = (trace::current(), token_id, command);
+        let trace = trace::current();
+        let proposal = wire::Proposal {
+            trace: trace.as_deref(),
+            token_id,
+            command: Cow::Borrowed(command),
+        };
         let links = &self.links;
         links
             .call_with_permit(leader, wire::PROPOSE, &proposal, within, Some(permit))

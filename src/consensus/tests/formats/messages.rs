@@ -1,5 +1,6 @@
 //! Samples of the messages between nodes.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use lockring_core::{
@@ -142,15 +143,17 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         stuck_leader: Some(3),
         cannot_connect: vec![(3, "timed out".to_owned())],
     };
+    let proposal = wire::Proposal {
+        trace: Some("trace"),
+        token_id: TokenId::default(),
+        command: Cow::Owned(entry(0).commands.remove(0)),
+    };
     let other_changes = [Change::Remove { id: 3 }, Change::Transfer { to: None }];
 
     vec![
         sample("kinds of calls", &CALLS),
         sample("kinds of streams", &[wire::APPEND, wire::SNAPSHOT]),
-        sample(
-            "command",
-            &(Some("trace"), TokenId::default(), &entry(0).commands[0]),
-        ),
+        sample("command", &proposal),
         sample("refusals", &refusals()),
         sample("change", &join),
         sample("other changes", &other_changes),
