@@ -336,6 +336,7 @@ pub enum SessionEvent {
     /// The session ended. This is the last event of the stream.
     Ended {
         /// Why the session ended.
+        #[serde(deserialize_with = "super::any_cause")]
         cause: SessionEndCause,
         /// Reason given by the operator.
         #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -84,9 +84,32 @@ fn known<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Opti
     Ok(value.and_then(|value| serde_json::from_value(value).ok()))
 }
 
+/// Deserializes the cause of a session's end. A cause that this client does not recognize is
+/// treated like a cause that the cluster has forgotten, because the session has ended either way.
+fn any_cause<'de, D: Deserializer<'de>, T: From<SessionEndCause>>(from: D) -> Result<T, D::Error> {
+    Ok(known(from)?.unwrap_or(SessionEndCause::NeverExisted).into())
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
+
+    #[test]
+    fn session_that_has_ended_for_an_unknown_cause_has_ended() {
+        let cause = SessionEndCause::NeverExisted;
+        let event = from_value(json!({"event": "ended", "cause": "since_version_9"}));
+        let reason = None;
+        assert_eq!(event.ok(), Some(SessionEvent::Ended { cause, reason }));
+
+        let session = SessionId::from_bits(1);
+        let row = json!({"session": session, "cause": "since_version_9"});
+        assert_eq!(
+            from_value::<SessionRenewal>(row).unwrap().cause,
+            Some(cause)
+        );
+    }
 
     #[test]
     fn unknown_values_of_newer_servers_are_readable() {

@@ -187,7 +187,11 @@ pub struct SessionRenewal {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked: Vec<RevokedLease>,
     /// Why the session ended. Only set if it has ended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "super::any_cause"
+    )]
     pub cause: Option<SessionEndCause>,
     /// Why the session was not renewed even though it may still exist. The code is `forbidden` if
     /// the session belongs to an access token with a different name. If this field is set,
