@@ -4,7 +4,7 @@
 //! *paths* of all variants and fields that can occur in an operation, such as
 //! `/Acquire/by/OneLease/ttl`. An *addition* is a path that an earlier version did not have.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
@@ -22,6 +22,8 @@ struct Paths {
     used: BTreeSet<String>,
     /// The variants of its enums, whether or not it contains them.
     variants: BTreeSet<String>,
+    /// Its structs, each with the number of fields that the struct declares.
+    structs: BTreeMap<String, usize>,
 }
 
 impl Paths {
@@ -46,6 +48,9 @@ impl Paths {
             self.possible.insert(path.clone());
             self.variants.insert(path);
         }
+        if let Some(count) = field_count(op, at) {
+            self.structs.insert(path.to_owned(), count);
+        }
 
         for index in 0..value.as_array().map_or(0, Vec::len) {
             self.visit(op, &format!("{at}/{index}"), path);
@@ -58,13 +63,28 @@ impl Paths {
     }
 }
 
-/// Returns the variants of the enum at the JSON pointer `at`, or nothing if there is no enum. serde
-/// has no reflection, but lists the variants in the error for an unknown variant.
-fn variants(op: &Value, at: &str) -> Vec<String> {
+/// Returns the error for `op` with `value` at the JSON pointer `at`. serde has no reflection, but
+/// its errors describe the type that was expected.
+fn error_for(op: &Value, at: &str, value: Value) -> String {
     let mut op = op.clone();
-    *op.pointer_mut(at).unwrap() = json!("?");
+    *op.pointer_mut(at).unwrap() = value;
     let error = serde_json::from_value::<Op>(op).err();
-    let error = error.map(|error| error.to_string()).unwrap_or_default();
+    error.map(|error| error.to_string()).unwrap_or_default()
+}
+
+/// Returns the number of fields of the struct at the JSON pointer `at`, if there is a struct.
+fn field_count(op: &Value, at: &str) -> Option<usize> {
+    let error = error_for(op, at, json!([]));
+    let (_, count) = error
+        .split_once("expected struct ")?
+        .1
+        .split_once(" with ")?;
+    count.split(' ').next()?.parse().ok()
+}
+
+/// Returns the variants of the enum at the JSON pointer `at`, or nothing if there is no enum.
+fn variants(op: &Value, at: &str) -> Vec<String> {
+    let error = error_for(op, at, json!("?"));
     let list = error.strip_prefix("unknown variant `?`, ").unwrap_or("");
     let quoted = list.split('`').skip(1).step_by(2);
     quoted.map(str::to_owned).collect()
@@ -97,6 +117,21 @@ fn mistakes(samples: &[(Paths, u8)], earlier: &str) -> Vec<String> {
     additions.into_iter().filter_map(mistake).collect()
 }
 
+/// Returns the structs with a field that no sample shows, because of `skip_serializing_if`.
+fn structs_with_hidden_fields(samples: &[(Paths, u8)]) -> Vec<&str> {
+    let paths = || samples.iter().map(|(paths, _)| paths);
+    let possible: BTreeSet<_> = paths().flat_map(|paths| &paths.possible).collect();
+    let fields_of = |parent: &str| {
+        let is_field = |path: &&&String| path.rsplit_once('/').unwrap().0 == parent;
+        possible.iter().filter(is_field).count()
+    };
+    let structs: BTreeMap<_, _> = paths().flat_map(|paths| &paths.structs).collect();
+    let incomplete = structs
+        .into_iter()
+        .filter(|(path, count)| fields_of(path) < **count);
+    incomplete.map(|(path, _)| path.as_str()).collect()
+}
+
 fn samples() -> Vec<(Paths, u8)> {
     let sample = |op: Op| (Paths::of(&op), op.rules().level);
     operations().into_iter().flatten().map(sample).collect()
@@ -119,6 +154,12 @@ fn additions_to_operations_need_a_new_level() {
             assert!(used.contains(variant), "{variant} needs a sample");
         }
     }
+
+    assert_eq!(
+        structs_with_hidden_fields(&samples),
+        [""; 0],
+        "add a sample"
+    );
 
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats");
     let own = formats.join(env!("CARGO_PKG_VERSION"));
@@ -154,4 +195,13 @@ fn forgotten_level_is_detected() {
         );
     }
     assert!(mistakes_without("/Release/once_per_ms").contains("needs a sample"));
+}
+
+#[test]
+fn field_that_is_skipped_in_all_samples_is_detected() {
+    let mut samples = samples();
+    for (paths, _) in &mut samples {
+        paths.possible.remove("/AcquireAll/wants/mode");
+    }
+    assert_eq!(structs_with_hidden_fields(&samples), ["/AcquireAll/wants"]);
 }
