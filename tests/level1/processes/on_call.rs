@@ -98,7 +98,7 @@ async fn answers_name_the_right_redis_client() {
     assert_eq!(run(&cluster, "revoke job --reason deploy").await.1, 0);
     let (why, _) = run(&cluster, "why job").await;
     assert!(
-        why.contains(", alice (") && why.contains("Next, bob ("),
+        why.starts_with("alice (") && why.contains("Next, bob ("),
         "{why}"
     );
     assert!(
