@@ -70,6 +70,9 @@ pub(super) struct Acquire {
     /// The new lease has a higher fencing token, and the previous holder may still be running. The
     /// earlier request must have used the same access token. You can release the lease with
     /// `lockring release --owner`.
+    ///
+    /// If two commands with the same owner run at the same time, either one can end up with the
+    /// lock. Stop the earlier command first.
     #[arg(long, requires = "owner", conflicts_with_all = ["session", "shared", "permits"])]
     reclaim: bool,
     #[command(flatten)]

@@ -16,7 +16,7 @@ use super::{duration, print};
 ///
 /// An unreachable holder may keep using the lock until its session would expire. The cluster
 /// therefore does not end a lease before that time, even if the deadline is earlier. To end a lease
-/// immediately, use `lockring break`.
+/// immediately, use `lockring break --fence`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:

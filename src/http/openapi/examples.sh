@@ -241,13 +241,14 @@ curl http://127.0.0.1:7420/v1/sessions
 #> }
 
 ### revoke
+FENCE=$(curl -s http://127.0.0.1:7420/v1/locks/report-2 | jq '.holders[0].fence')
 curl http://127.0.0.1:7420/v1/locks/report-2/revoke \
-  --json '{"reason": "maintenance at 18:00", "deadline_ms": 60000}'
+  --json '{"fence": '$FENCE', "reason": "maintenance at 18:00", "deadline_ms": 60000}'
 #> {"deadline_in_ms": 60000, "leases": 1, "without_expiry": 0, "replayed": false}
 
 ### break
 curl http://127.0.0.1:7420/v1/locks/report-2/break \
-  --json '{"reason": "worker-2 does not respond"}'
+  --json '{"fence": '$FENCE', "reason": "worker-2 does not respond"}'
 #> {"leases": 1, "replayed": false}
 
 ### explain_loss

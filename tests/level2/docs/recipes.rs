@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::support::{snippets, three_nodes};
+use crate::support::{one_node, snippets, three_nodes};
 
 const RECIPES: &str = concat!(
     include_str!("../../../docs/guides/cron-jobs.md"),
@@ -91,6 +91,22 @@ async fn host_reboots_and_editor_takes_over() {
         "{output}"
     );
     assert_eq!(locks.lines().count(), 1, "{output}");
+}
+
+#[tokio::test]
+async fn host_that_lost_power_while_it_was_waiting_does_not_block_reboots() {
+    let cluster = one_node().await;
+    let page = include_str!("../../../docs/guides/reclaiming.md");
+    let after_boot = snippets::blocks(page).nth(1).unwrap();
+    let still_waiting = r#"lockring acquire reboot/web --owner other --reclaim --no-expiry
+lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry --wait 1m &
+until lockring locks show reboot/web --json | jq -e '.queue[0]'; do sleep 0.1; done"#;
+    let next_host = "lockring release reboot/web --owner other
+lockring acquire reboot/web --owner next";
+
+    let blocks = [("sh", still_waiting), after_boot, ("sh", next_host)];
+    let directory = tempfile::tempdir().unwrap();
+    snippets::run(blocks.into_iter(), directory.path(), &cluster.endpoints());
 }
 
 #[tokio::test]
