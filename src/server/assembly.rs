@@ -558,7 +558,7 @@ fn service_settings(
     }
 }
 
-/// Periodically checks the free disk space, and logs a warning each time it becomes low.
+/// Periodically recreates deleted files, and logs a warning each time the disk space becomes low.
 ///
 /// If the disk was full at startup, this first takes a Raft snapshot, so that old log segments can
 /// be deleted.
@@ -575,6 +575,7 @@ async fn watch_disk(
     let mut warned = false;
     loop {
         Arc::clone(&identity).keep().await;
+        replica.replace_deleted_snapshot().await;
         let space = Arc::clone(&disk);
         match spawn_blocking(move || space.check()).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => error!(

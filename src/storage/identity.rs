@@ -197,7 +197,8 @@ impl IdentityFile {
             if copy_policy == CopyPolicy::Reject {
                 return untrusted(COPIED_REASON.to_owned());
             }
-            // Adopt the copy: rewriting the file records its new ID.
+            tracing::warn!(?dir, "the data directory is a copy, adopting it");
+            // Rewriting the file records its new ID.
             stored.write(disk, dir).map_err(failed)?;
         }
 

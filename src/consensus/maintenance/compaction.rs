@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use crate::consensus::log::applier::Raft;
 use crate::consensus::replica::{Replica, ReplicaInner};
+use crate::storage::offload::offload;
 use crate::watch::WaitUntil;
 
 /// How often the size of the log is checked.
@@ -54,6 +55,21 @@ impl Replica {
     /// snapshot.
     pub async fn compact(&self) {
         self.inner.links.request_snapshot().await;
+    }
+
+    /// Requests a new snapshot if the current one has been deleted, because the node could not
+    /// start again without it.
+    pub async fn replace_deleted_snapshot(&self) {
+        let snapshots = &self.inner.snapshots;
+        if snapshots.current().is_none() {
+            return;
+        }
+        // A snapshot is deleted only after its successor is complete, so one always exists.
+        let files = snapshots.files().clone();
+        if let Ok(true) = offload(move || files.is_empty()).await {
+            tracing::warn!("the snapshot was deleted, writing a new one");
+            self.compact().await;
+        }
     }
 }
 

@@ -7,7 +7,8 @@ use tokio::time::advance;
 
 use super::cluster::{Cluster, eventually, granted, open_session};
 use crate::consensus::{Backup, RaftSettings, Replica, SavedState};
-use crate::storage::disk::FaultDisk;
+use crate::storage::SNAPSHOTS_DIR;
+use crate::storage::disk::{Disk, FaultDisk};
 
 /// Acquires `count` locks, each of which adds more than 500 bytes to a snapshot.
 async fn acquire_locks(replica: &Replica, count: u32) {
@@ -85,5 +86,21 @@ async fn node_without_space_for_a_snapshot_continues_and_retries() {
 
     disk.limit_capacity(None);
     eventually("a snapshot", || replica.metrics().snapshot_index).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_snapshot_is_written_again() {
+    let disk = FaultDisk::new();
+    let mut cluster = Cluster::three_with_disk(disk.clone()).await;
+    let replica = &cluster.nodes[&1];
+    replica.compact().await;
+    eventually("a snapshot", || replica.metrics().snapshot_index).await;
+
+    let directory = cluster.directory(1).join(SNAPSHOTS_DIR);
+    let first_file = || disk.list(&directory).unwrap().pop();
+    disk.remove(&directory.join(first_file().unwrap())).unwrap();
+    replica.replace_deleted_snapshot().await;
+    eventually("a new snapshot", first_file).await;
     cluster.stop_all().await;
 }

@@ -166,6 +166,16 @@ impl Snapshots {
         self.list_with_suffix(COMPLETE)
     }
 
+    /// Whether there is no complete snapshot, possibly because the directory was deleted.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        match self.list() {
+            Ok(names) => names.is_empty(),
+            Err(SnapshotError::Io { source, .. }) => source.kind() == io::ErrorKind::NotFound,
+            Err(_) => false,
+        }
+    }
+
     /// Durably writes a snapshot. See [`encode`] for `meta` and `payload`.
     ///
     /// # Errors

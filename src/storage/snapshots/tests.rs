@@ -261,3 +261,9 @@ async fn snapshot_that_does_not_fit_on_the_disk_is_refused() {
     // Only the missing 150 bytes have to fit.
     assert_eq!(snapshots.receive(&name(5), 750).unwrap().offset, 600);
 }
+
+#[test]
+fn deleted_directory_counts_as_empty() {
+    let missing = Snapshots::read_only(Arc::new(FaultDisk::new()), Path::new("missing"));
+    assert!(missing.is_empty());
+}

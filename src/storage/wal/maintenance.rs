@@ -233,10 +233,10 @@ impl Files {
 
     /// Durably deletes a segment's file. Returns whether that succeeded.
     fn delete(&self, segment: &Segment) -> bool {
-        let removed = self
-            .disk
-            .remove(&segment.path)
-            .and_then(|()| self.disk.sync_dir(&self.dir));
+        let removed = match self.disk.remove(&segment.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => self.disk.sync_dir(&self.dir),
+        };
         if let Err(error) = &removed {
             let path = segment.path.display();
             tracing::warn!(

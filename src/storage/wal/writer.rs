@@ -85,8 +85,8 @@ struct ActiveSegment {
 /// preallocation.
 const PREALLOCATE_AFTER_BYTES: u64 = 256 << 10;
 
-/// How often the writer checks that the marker file exists.
-const MARKER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the writer checks that its files still exist.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Writer {
     /// Creates a writer that continues the replayed log.
@@ -175,7 +175,7 @@ impl Writer {
         self.write_batch(shared);
         let mut requests = Vec::new();
         let mut is_open = true;
-        let mut check_at = clock::instant() + MARKER_CHECK_INTERVAL;
+        let mut check_at = clock::instant() + FILE_CHECK_INTERVAL;
         while is_open {
             if shared.wait_for_work(check_at) {
                 is_open = shared.take(&mut requests, &mut self.records);
@@ -183,7 +183,8 @@ impl Writer {
             }
             if !is_open || clock::instant() >= check_at {
                 self.repair_marker(shared);
-                check_at = clock::instant() + MARKER_CHECK_INTERVAL;
+                self.check_segments();
+                check_at = clock::instant() + FILE_CHECK_INTERVAL;
             }
         }
         self.maintainer.stop();
@@ -197,6 +198,24 @@ impl Writer {
             && let Err(error) = self.marker.record(&*self.disk, &self.dir, &current.segment)
         {
             tracing::warn!(dir = ?self.dir, %error, "cannot recreate the WAL's marker file");
+        }
+    }
+
+    /// Logs an error if a segment has been deleted. The log keeps working with the open file, so
+    /// nothing else would warn of the next restart.
+    fn check_segments(&self) {
+        let old = self.old.iter().map(|(segment, _)| segment);
+        let current = self.current.iter().map(|current| &current.segment);
+        let deleted = old.chain(current).find(|segment| {
+            let opened = self.disk.open(&segment.path);
+            opened.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        });
+        if let Some(segment) = deleted {
+            tracing::error!(
+                path = ?segment.path,
+                "a WAL segment was deleted, so this node cannot start again. Before you stop it, \
+                 check that a majority of the nodes still have their data, then replace this node"
+            );
         }
     }
 

@@ -56,6 +56,17 @@ async fn running_node_recreates_its_deleted_marker() {
 }
 
 #[tokio::test]
+async fn node_reports_a_deleted_segment() {
+    let mut cluster = one_node().await;
+    for file in fs::read_dir(cluster.data_dir(1).join("wal")).unwrap() {
+        fs::remove_file(file.unwrap().path()).unwrap();
+    }
+    cluster.terminate(1).await.unwrap();
+    let log = cluster.log_tail(1);
+    assert!(log.contains("a WAL segment was deleted"), "{log}");
+}
+
+#[tokio::test]
 async fn node_recreates_its_deleted_identity_file_before_it_stops() {
     let mut cluster = one_node().await;
     fs::remove_file(cluster.data_dir(1).join("identity")).unwrap();
