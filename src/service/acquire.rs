@@ -103,6 +103,11 @@ impl Service {
             (IdempotencyKey::Absent, _) => (ClientKind::WithoutKey, self.call_timeout(wait_ms)?),
         };
 
+        // This node would end the wait at once, and the client would poll in a busy loop.
+        if client == ClientKind::Polling && wait_ms > 0 && self.is_leaving() {
+            return Err(ServiceError::unready(super::LEAVING));
+        }
+
         let call = AcquireCall {
             service: self,
             proposer,

@@ -306,8 +306,12 @@ impl Service {
     /// [`ServiceError::NotFound`] if the node is not a member, or another [`ServiceError`] if the
     /// membership change fails.
     pub async fn remove(&self, id: NodeId) -> Result<ServiceResponse<ClusterView>, ServiceError> {
-        self.inner.replica.remove(id).await?;
-        Ok(self.cluster().await)
+        let leader = self.inner.replica.remove(id).await?;
+        // If this node is the one that was removed, its own view does not show the result.
+        let mut response = self.cluster().await;
+        response.body.leader = Some(leader);
+        response.body.nodes.retain(|node| node.status.id != id);
+        Ok(response)
     }
 
     /// Transfers Raft leadership to the voter `to` or, if `to` is `None`, to the most suitable

@@ -76,9 +76,9 @@ impl Replica {
         self.inner.change(change).await.map(drop)
     }
 
-    /// Removes a node from the cluster.
-    pub async fn remove(&self, id: NodeId) -> Result<(), MembershipError> {
-        self.inner.change(Change::Remove { id }).await.map(drop)
+    /// Removes a node from the cluster. Returns the leader after the removal.
+    pub async fn remove(&self, id: NodeId) -> Result<NodeId, MembershipError> {
+        self.inner.change(Change::Remove { id }).await
     }
 
     /// Transfers leadership to the voter `to`, or to the best other voter if `to` is `None`.

@@ -433,7 +433,7 @@ async fn change_without_a_majority_fails_at_once_and_has_no_effect() {
     })
     .await;
     let started_at = clock::now();
-    let removed = replica.remove(down).await;
+    let removed = replica.remove(down).await.map(drop);
     let moved = replica.join(down, "http://moved".into(), "moved".into());
     let added = replica.join(3, "http://node-3".into(), peer(3));
     for changed in [removed, moved.await, added.await] {

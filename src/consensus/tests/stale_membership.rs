@@ -29,7 +29,7 @@ async fn remove(cluster: &mut Cluster, by: NodeId, id: NodeId) {
     let started = clock::now();
     loop {
         match cluster.nodes[&by].remove(id).await {
-            Ok(()) | Err(MembershipError::NotFound(_)) => break,
+            Ok(_) | Err(MembershipError::NotFound(_)) => break,
             // The change fails if the leader changes meanwhile.
             Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }

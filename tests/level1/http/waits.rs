@@ -448,6 +448,9 @@ async fn waiter_with_a_key_keeps_its_position_if_the_node_stops() {
     read(&mut polled).await.success(202);
     read(&mut keyed).await.problem(504, "indeterminate");
     read(&mut bare).await.problem(503, "unready");
+    // Regression test: each further poll returned 202 at once, and wrote a log entry.
+    let again = send(&node, "/v1/locks/stop/acquire", &polling("p"), WAIT).await;
+    again.problem(503, "unready");
     // The request without an idempotency key had no effect: its queue entry was removed.
     let lock = node.get("/v1/locks/stop").await.success(200);
     assert_eq!(queued(&lock), 2);

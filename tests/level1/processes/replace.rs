@@ -109,9 +109,16 @@ async fn fourth_node_joins_and_another_leaves() {
     let leaving = cluster.others(leader)[0];
     let path = format!("/v1/cluster/nodes/{leaving}");
     let at_leader = cluster.api(leader);
-    let removed = despite_elections(async || at_leader.delete(&path).await).await;
-    // The status is 404 if an interrupted attempt has already removed the node.
-    assert!(matches!(removed.status, 200 | 404), "{}", removed.body);
+    let removed = cluster.api(leaving).delete(&path).await.unwrap();
+    if removed.status == 200 {
+        // Regression test: the removed node listed itself, and reported no leader.
+        assert_eq!(removed.body["nodes"].as_array().unwrap().len(), 3);
+        assert!(removed.body["leader"].is_u64(), "{}", removed.body);
+    } else {
+        // An election has interrupted the first attempt, which may have removed the node.
+        let removed = despite_elections(async || at_leader.delete(&path).await).await;
+        assert!(matches!(removed.status, 200 | 404), "{}", removed.body);
+    }
     let has_left = async || {
         let status = at_leader.get("/v1/cluster").await.ok()?;
         let nodes = status.body["nodes"].as_array()?;

@@ -297,7 +297,7 @@ impl Nemesis {
             // The change may fail. What matters is that the cluster survives it.
             let _ = match choice {
                 0 => replica.transfer(None).await.map(drop),
-                _ if member => replica.remove(spare).await,
+                _ if member => replica.remove(spare).await.map(drop),
                 _ => replica.join(spare, api(spare), address(spare)).await,
             };
         });
