@@ -91,6 +91,7 @@ func (c *cluster) log() *slog.Logger { return cmp.Or(c.logger, slog.Default()) }
 func (c *cluster) call(ctx context.Context, r *request) error {
 	r.key = cmp.Or(r.key, rand.Text())
 	r.timesSent = 0
+	r.needsConfirmation = r.kind == kindWait && len(c.nodes) == 1
 	limiter := c.limiters[r.kind]
 	spent := cmp.Or(r.spent, new(time.Duration))
 	failures := failures{}
@@ -186,6 +187,7 @@ func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool,
 		return true, err
 	case err == errQueued:
 		clear(failures)
+		r.needsConfirmation = false
 	case ctx.Err() == nil:
 		c.avoid(n)
 		// A timeout is uninformative, so it does not replace an earlier error from this node,

@@ -27,6 +27,10 @@ const (
 	// probeInterval is how often the client checks that a node is responsive while a request is
 	// waiting there for a lock.
 	probeInterval = time.Second
+	// With a single endpoint, the client sends no probes, because a load balancer would pass them to
+	// other nodes. Instead, it asks the node to confirm after confirmWindow that a request is queued.
+	confirmWindow     = time.Second
+	confirmPreference = "respond-async, wait=1"
 	// The size limit of a response. A renewal of 8,192 sessions usually returns 1 MiB.
 	responseBytesMax = 64 << 20
 	// If a response is not from a lockring node, the error includes its body up to this size. A
@@ -98,20 +102,6 @@ const (
 	kindProbe // a health check; any response counts, because a gateway may respond itself
 )
 
-// timeout returns how long a node may remain silent before the attempt fails, counting from when
-// the attempt has a connection.
-func (k requestKind) timeout() time.Duration {
-	switch k {
-	case kindWait, kindRenewal:
-		// A node responds to a waiting request within 25 s, even if the lock is still not free. A
-		// renewal stays open this long because a late response is still useful.
-		return 30 * time.Second
-	case kindStream:
-		return 4 * time.Second // Nodes send a heartbeat comment every second.
-	}
-	return attemptTimeout
-}
-
 // A request describes an API request, and records how it was sent.
 type request struct {
 	kind         requestKind
@@ -128,13 +118,32 @@ type request struct {
 	// The number of times that the most recent cluster.call sent the request. This includes
 	// automatic retries by net/http, but not attempts that were rejected by the rate limit.
 	timesSent int
+	// Whether the request waits for a lock at a single endpoint, and is not known to be queued.
+	needsConfirmation bool
+}
+
+// timeout returns how long a node may remain silent before the attempt fails, counting from when
+// the attempt has a connection.
+func (r *request) timeout() time.Duration {
+	if r.needsConfirmation {
+		return attemptTimeout + confirmWindow
+	}
+	switch r.kind {
+	case kindWait, kindRenewal:
+		// A node responds to a waiting request within 25 s, even if the lock is still not free. A
+		// renewal stays open this long because a late response is still useful.
+		return 30 * time.Second
+	case kindStream:
+		return 4 * time.Second // Nodes send a heartbeat comment every second.
+	}
+	return attemptTimeout
 }
 
 // attempt sends a request to one node.
 func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	if r.kind == kindWait {
+	if r.kind == kindWait && len(c.nodes) > 1 {
 		go c.probeWhileWaiting(ctx, n, cancel)
 	}
 	// The timeout starts only when the attempt has a connection.
@@ -143,7 +152,7 @@ func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
 	trace := httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) {
 		r.sent = now()
 		r.timesSent++
-		timeout.Reset(r.kind.timeout())
+		timeout.Reset(r.timeout())
 	}}
 	response, err := c.send(httptrace.WithClientTrace(ctx, &trace), n, r)
 	if err == nil {
@@ -178,7 +187,9 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	// If r.key is empty, the header has no values and is not sent. Its presence in the map still
 	// allows net/http to retry the request if the node has just closed an idle connection.
 	request.Header["Idempotency-Key"] = strings.Fields(r.key)
-	if strings.HasSuffix(r.path, "/acquire") {
+	if r.needsConfirmation {
+		request.Header.Set("Prefer", confirmPreference)
+	} else if strings.HasSuffix(r.path, "/acquire") {
 		request.Header.Set("Prefer", "respond-async")
 	}
 	if token := c.token.get(); token != "" {
@@ -240,7 +251,7 @@ func (r *request) read(response *http.Response, timeout *time.Timer) error {
 		lines := bufio.NewScanner(response.Body)
 		lines.Buffer(nil, responseBytesMax) // A ring's entire table arrives as one line.
 		for lines.Scan() {
-			timeout.Reset(r.kind.timeout())
+			timeout.Reset(r.timeout())
 			r.onLine(lines.Bytes())
 		}
 		return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)

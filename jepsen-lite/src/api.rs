@@ -167,7 +167,7 @@ impl Api {
         let call = Call {
             method,
             key: idempotency_key,
-            prefers_async: idempotency_key.is_some(),
+            prefer: idempotency_key.and(Some("respond-async")),
             body: body.as_bytes(),
             ..Call::get(path)
         };

@@ -10,6 +10,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::{HeaderMap, Uri, header, request::Parts};
@@ -194,18 +195,32 @@ impl FromRequestParts<Api> for Prefer {
 
         // Each `Prefer` header is a comma-separated list of preferences, which can have parameters
         // after a semicolon (RFC 7240).
-        let mut names = parts
+        let preferences: Vec<_> = parts
             .headers
             .get_all(PREFER)
             .iter()
             .flat_map(|line| line.to_str().unwrap_or_default().split(','))
-            .filter_map(|preference| preference.split(';').next());
-        if names.any(|name| name.trim().eq_ignore_ascii_case(RESPOND_ASYNC)) {
-            Ok(Self(Polling::Long))
+            .filter_map(|preference| preference.split(';').next())
+            .map(str::trim)
+            .collect();
+        let window = preferences.iter().copied().find_map(wait_preference);
+        if preferences
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(RESPOND_ASYNC))
+        {
+            Ok(Self(window.map_or(Polling::Long, Polling::Within)))
         } else {
             Ok(Self(Polling::Off))
         }
     }
+}
+
+/// Parses the preference `wait=SECONDS`. RFC 7240 says to ignore a preference that is invalid.
+fn wait_preference(preference: &str) -> Option<Duration> {
+    let (name, seconds) = preference.split_once('=')?;
+    let seconds = seconds.trim().parse().ok()?;
+    let is_wait = name.trim().eq_ignore_ascii_case("wait");
+    is_wait.then(|| Duration::from_secs(seconds))
 }
 
 impl FromRequestParts<Api> for LastEventId {

@@ -54,6 +54,8 @@ pub enum Polling {
     /// The call returns after [`super::Settings::poll_window`] if the request is still queued (long
     /// polling).
     Long,
+    /// Like [`Self::Long`], but the call returns after this time if that is earlier.
+    Within(Duration),
     /// The call returns as soon as the request has been queued.
     Short,
 }
@@ -91,6 +93,9 @@ impl Service {
         let poll_window = self.inner.settings.poll_window;
         let (client, timeout) = match (key, polling) {
             (IdempotencyKey::Client { .. }, Polling::Long) => (ClientKind::Polling, poll_window),
+            (IdempotencyKey::Client { .. }, Polling::Within(window)) => {
+                (ClientKind::Polling, window.min(poll_window))
+            }
             (IdempotencyKey::Client { .. }, Polling::Short) => {
                 (ClientKind::Polling, Duration::ZERO)
             }

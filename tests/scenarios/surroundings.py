@@ -107,6 +107,45 @@ def waiting_request_is_stuck(cluster):
     wait.release()
 
 
+def waiter_keeps_its_place(cluster):
+    """A waiter with one address keeps its place if its health checks would reach a frozen node."""
+    is_over = threading.Event()
+
+    def freeze(data):
+        if data.startswith(b"GET /healthz "):
+            is_over.wait(SOON)
+        return data
+
+    lock = cluster.start_program().lock("a", ttl_ms=LONG_TTL)
+    program = cluster.start_program([cluster.start_balancer(freeze).url])
+    first = program.wait_for("a", ttl_ms=LONG_TTL)
+    second = cluster.start_program().wait_for("a", ttl_ms=LONG_TTL)
+    time.sleep(6)  # longer than the timeout of a health check
+    lock.release()
+    first.granted().release()
+    second.granted().release()
+    is_over.set()
+
+
+def first_request_reaches_a_frozen_node(cluster):
+    """With one address, a request that never joined the queue is sent again before 25 s are up."""
+    is_over = threading.Event()
+    sent_at = []
+
+    def freeze(data):
+        if b"/acquire " in data:
+            sent_at.append(time.monotonic())
+            if len(sent_at) == 1:
+                is_over.wait(2 * SOON)
+                return b""
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(freeze).url])
+    program.lock("a", ttl_ms=LONG_TTL).release()
+    is_over.set()
+    assert sent_at[1] - sent_at[0] < 20
+
+
 def answers_are_late(cluster):
     """A holder keeps its lock while each renewal is late, and stops hedging its renewals."""
     renewals = []
@@ -230,8 +269,8 @@ def gateway_answers_probes(cluster):
         return responses[len(probes) % len(responses)]
 
     lock = cluster.start_program().lock("a", ttl_ms=LONG_TTL)
-    gateway = cluster.start_balancer(answer=answer)
-    wait = cluster.start_program([gateway.url]).wait_for("a", ttl_ms=LONG_TTL)
+    gateways = [cluster.start_balancer(answer=answer).url for _ in range(2)]
+    wait = cluster.start_program(gateways).wait_for("a", ttl_ms=LONG_TTL)
     until(lambda: len(probes) > len(responses))
 
     lock.release()

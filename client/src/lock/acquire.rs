@@ -390,6 +390,9 @@ impl Acquisition {
         wait: Duration,
     ) -> Result<(), Error> {
         let mut request = self.transport().request(Method::Post, path, body);
+        // A single endpoint may be a load balancer, which would send the health checks to other
+        // nodes. If the request gets stuck, a renewal reports the grant instead.
+        request.checks_health = self.transport().endpoints.len() > 1;
         let granted = self.transport().acquire::<G>(&mut request, wait).await;
         acquired.is_in_doubt |= request.is_in_doubt;
         let (sent, grant) = granted?;

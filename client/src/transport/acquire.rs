@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::Transport;
-use super::request::{Request, Wait};
+use super::request::{CONFIRM_WINDOW, Request, Wait};
 use super::result::TimedResponse;
 use crate::countdown::BootTime;
 use crate::error::Error;
@@ -110,11 +110,13 @@ impl Transport {
         wait: Duration,
     ) -> Result<(BootTime, G), Error> {
         if !wait.is_zero() {
-            request.wait = Wait::IfHeld;
+            request.wait = if request.checks_health {
+                Wait::IfHeld
+            } else {
+                Wait::Unconfirmed
+            };
         }
-        // The server can hold each attempt open for this long, so extend the attempt timeout.
-        let poll_window = wait.min(Duration::from_millis(POLL_WINDOW_MS));
-        request.attempt_timeout = request.attempt_timeout.saturating_add(poll_window);
+        let attempt_timeout = request.attempt_timeout;
         let deadline = Instant::now() + request.timeout.saturating_add(wait);
         let wait_deadline = Instant::now() + wait;
 
@@ -130,6 +132,13 @@ impl Transport {
                 // use few connections.
                 _ => None,
             };
+
+            // The server can hold each attempt open for this long, so extend the attempt timeout.
+            let poll_window = match request.wait {
+                Wait::Unconfirmed => CONFIRM_WINDOW,
+                _ => Duration::from_millis(POLL_WINDOW_MS),
+            };
+            request.attempt_timeout = attempt_timeout.saturating_add(wait.min(poll_window));
 
             let poll_started = Instant::now();
             request.timeout = deadline.saturating_duration_since(poll_started);

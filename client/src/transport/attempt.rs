@@ -36,7 +36,7 @@ impl Transport {
         certainty: &mut Certainty,
     ) -> Result<TimedResponse<T>, Error> {
         let attempt = self.attempt(server, request, decode, certainty);
-        if request.wait == Wait::No {
+        if request.wait == Wait::No || !request.checks_health {
             return attempt.await;
         }
         tokio::select! {

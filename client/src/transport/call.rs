@@ -55,7 +55,7 @@ impl Transport {
         let mut abandoned = pin!(abandoned);
         let deadline = Instant::now() + request.timeout;
         let mut certainty = match request.wait {
-            Wait::No | Wait::IfHeld => Certainty::NoEffect,
+            Wait::No | Wait::IfHeld | Wait::Unconfirmed => Certainty::NoEffect,
             // An earlier call has already queued the request, so the lock may be granted even if
             // this call fails.
             Wait::Queued | Wait::Granted => Certainty::Unknown,

@@ -62,8 +62,8 @@ pub struct Call<'a> {
     /// The `Lockring-Seen` header: the highest `Lockring-Revision` that the client had received
     /// before the first attempt of this request.
     pub seen: Option<u64>,
-    /// Whether to send `Prefer: respond-async`. The caller must then handle status 202.
-    pub prefers_async: bool,
+    /// The `Prefer` header. With `respond-async`, the caller must handle status 202.
+    pub prefer: Option<&'a str>,
     /// The JSON body. Empty if the request has no body.
     pub body: &'a [u8],
 }
@@ -77,7 +77,7 @@ impl<'a> Call<'a> {
             path,
             key: None,
             seen: None,
-            prefers_async: false,
+            prefer: None,
             body: &[],
         }
     }
@@ -341,8 +341,8 @@ fn write_request(
     if let Some(seen) = call.seen {
         write!(out, "lockring-seen: {seen}\r\n")?;
     }
-    if call.prefers_async {
-        out.extend_from_slice(b"prefer: respond-async\r\n");
+    if let Some(prefer) = call.prefer {
+        write!(out, "prefer: {prefer}\r\n")?;
     }
     if !body.is_empty() {
         out.extend_from_slice(b"content-type: application/json\r\n");
@@ -382,7 +382,7 @@ mod tests {
             path: "/x",
             key: Some("k"),
             seen: Some(42),
-            prefers_async: false,
+            prefer: None,
             body: b"",
         };
         assert!(

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::Transport;
 use super::connection::{Call, Connection};
 use super::endpoints::Server;
-use super::request::{Request, Wait};
+use super::request::Request;
 use super::result::{Decode, TimedResponse, check_from_node, decode_body, no_answer};
 use super::token::Token;
 use crate::countdown::BootTime;
@@ -69,7 +69,7 @@ impl Transport {
             path: &request.path,
             key: request.key.as_deref(),
             seen: request.seen,
-            prefers_async: request.wait != Wait::No,
+            prefer: request.wait.preference(),
             body: &request.body,
         };
         // An access token in a file may have been rotated since the connection was opened.

@@ -97,6 +97,7 @@ impl Transport {
             key,
             body,
             wait: Wait::No,
+            checks_health: true,
             pool: Pool::Shared,
             is_in_doubt: false,
             timeout: self.timeouts.call,

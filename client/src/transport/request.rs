@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::connection::Method;
+use crate::wire::header::RESPOND_ASYNC;
 use crate::wire::{BatchRequest, route};
 
 /// Selects a connection pool. Renewals have a dedicated pool, so that other requests cannot delay
@@ -24,10 +25,27 @@ pub(crate) enum Wait {
     /// The request joins the lock's queue if the lock is held. If the request is sent in a batch,
     /// the server does not wait, but immediately responds that the request is queued.
     IfHeld,
+    /// Like [`Self::IfHeld`], but the server responds after [`CONFIRM_WINDOW`] if the request is
+    /// still queued. This takes the place of [`Request::checks_health`].
+    Unconfirmed,
     /// The request is already in the lock's queue, and is sent again as a long poll for the grant.
     Queued,
     /// The lock has been granted, and the request is sent again to get the remaining hold time.
     Granted,
+}
+
+/// How long the server holds a request in the state [`Wait::Unconfirmed`].
+pub(super) const CONFIRM_WINDOW: Duration = Duration::from_secs(1);
+
+impl Wait {
+    /// The value of the `Prefer` header.
+    pub(super) const fn preference(self) -> Option<&'static str> {
+        match self {
+            Self::No => None,
+            Self::Unconfirmed => Some("respond-async, wait=1"),
+            Self::IfHeld | Self::Queued | Self::Granted => Some(RESPOND_ASYNC),
+        }
+    }
 }
 
 /// A request, with the state that persists across its attempts.
@@ -41,6 +59,8 @@ pub(crate) struct Request {
     pub(crate) seen: Option<u64>,
     pub(crate) body: Vec<u8>,
     pub(crate) wait: Wait,
+    /// Whether to detect an unresponsive server with health checks while the request waits.
+    pub(crate) checks_health: bool,
     pub(crate) pool: Pool,
     /// Whether an attempt has failed for a reason other than an unavailable lock or the rate limit.
     /// If so, a duplicate of the request may still reach the cluster, and the request's session

@@ -36,6 +36,11 @@ const RELEASES_IN_FLIGHT_MAX = 2 * IN_FLIGHT_MAX;
 const LIFO_MS = 1_000;
 /** The long-polling limit: after this time, a node responds even if the request is still queued. */
 const WAIT_MS_PER_ATTEMPT = 25_000;
+/**
+ * With a single endpoint, the client sends no probes, because a load balancer would pass them to
+ * other nodes. Instead, it asks the node to confirm after this time that a request is queued.
+ */
+const CONFIRM_MS = 1_000;
 /** The range of the exponential backoff between failed attempts. */
 const BACKOFF_MS_MIN = 20;
 const BACKOFF_MS_MAX = 1_000;
@@ -212,7 +217,8 @@ export class Cluster {
 
   async #retry<Body>(call: Call, signals: Signals, limiter?: Limiter): Promise<Response<Body>> {
     const { waitMs = 0 } = call;
-    const attemptMs = ATTEMPT_MS + Math.min(waitMs, WAIT_MS_PER_ATTEMPT);
+    const isProbed = waitMs > 0 && this.nodes.length > 1;
+    let needsConfirmation = waitMs > 0 && !isProbed;
     const deadline = call.deadline ?? new Deadline(this, waitMs, call.timeoutMs);
     let request: Request | undefined;
     const warnsAt = performance.now() + TIMEOUT_MS;
@@ -229,11 +235,16 @@ export class Cluster {
       try {
         if (leftMs <= 0) throw new Timeout("timed out waiting for a response");
         request ??= this.#buildRequest(call, signals);
-        const response = await this.attempt<Body>(node, request, Math.min(attemptMs, leftMs));
+        const windowMs = needsConfirmation ? CONFIRM_MS : WAIT_MS_PER_ATTEMPT;
+        const timeoutMs = Math.min(ATTEMPT_MS + Math.min(waitMs, windowMs), leftMs);
+        const headers = { ...request.headers };
+        if (needsConfirmation) headers.prefer += `, wait=${CONFIRM_MS / 1000}`;
+        const response = await this.attempt<Body>(node, { ...request, headers, isProbed }, timeoutMs);
         throwIfAborted(signals);
         // Status 202 means that the request is still queued. Resending it unchanged keeps its
         // position in the lock's queue.
         if (response.status !== 202) return response;
+        needsConfirmation = false;
         call.onFailure?.();
       } catch (error) {
         if (!isRateLimited(error)) call.onFailure?.(error);

@@ -38,6 +38,8 @@ export interface Request {
   content?: string;
   /** How long the request may wait in a lock's queue. */
   waitMs?: number;
+  /** Whether to fail the request if the node stops responding to health probes. */
+  isProbed?: boolean;
   /** Whether to use the connection pool that is dedicated to renewals. */
   isRenewal?: boolean;
   /** Called with the response's status and headers. If this callback throws, the request fails. */
@@ -165,7 +167,7 @@ export class Node {
       });
     });
 
-    if (waitMs) void this.#probeWhileWaiting(fail);
+    if (request.isProbed) void this.#probeWhileWaiting(fail);
     try {
       return await abortable(response, signals);
     } catch (error) {

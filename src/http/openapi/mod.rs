@@ -323,8 +323,9 @@ const IDEMPOTENCY_KEY_DESCRIPTION: &str = "\
 /// Description of the `Prefer` header.
 const PREFER_DESCRIPTION: &str = "\
     Set to `respond-async`, together with an `Idempotency-Key`, to allow a `wait_ms` above 25000. \
-    The response can then have status 202, which means that you do not hold the lock yet. Proxies \
-    must forward this header.";
+    The response can then have status 202, which means that you do not hold the lock yet. To \
+    receive that status earlier than after 25 seconds, add the time in seconds, as in \
+    `respond-async, wait=1`. Proxies must forward this header.";
 
 /// Description of the `Lockring-Seen` header.
 const SEEN_DESCRIPTION: &str = "\

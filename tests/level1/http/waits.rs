@@ -200,6 +200,17 @@ async fn wait_ends_although_the_majority_is_lost() {
 }
 
 #[tokio::test]
+async fn client_can_shorten_the_poll_window() {
+    let node = Node::alone().await;
+    node.hold("w").await;
+    let headers = "prefer: respond-async, wait=0\r\nidempotency-key: k\r\n";
+    // With the whole window, this wait would time out.
+    let queued = send(&node, "/v1/locks/w/acquire", headers, WAIT).await;
+    queued.success(202);
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn repeated_wait_keeps_its_position() {
     let poll_window = Duration::from_millis(50);
     let node = Node::with(Options::default(), poll_window).await;

@@ -34,6 +34,9 @@ ATTEMPT_TIMEOUT = 3.0
 # A node responds to a waiting request within this time, even if the lock is still not free. The
 # client must then send the request again.
 _WAIT_PER_ATTEMPT = 25.0
+# With a single endpoint, the client sends no probes, because a load balancer would pass them to
+# other nodes. Instead, it asks the node to confirm after this many seconds that a request is queued.
+_CONFIRM_WINDOW = 1
 # After errors with these statuses, the same request can succeed at another node.
 _CANNOT_SERVE = {502, 503, 504}
 # The HTTP status of the error code `limit`. The cluster does not store this rejection with the
@@ -201,6 +204,10 @@ class Cluster:
         limiter = self._limiter_for(request)
         # The last failure of each node.
         failures: dict[Node, str] = {}
+        window = _WAIT_PER_ATTEMPT
+        if wait > 0.0 and len(self.nodes) == 1:
+            window = _CONFIRM_WINDOW
+            request.headers["prefer"] = f"respond-async, wait={_CONFIRM_WINDOW}"
 
         while deadline.left() > 0.0:
             node = self.preferred
@@ -215,7 +222,7 @@ class Cluster:
                 try:
                     # The preferred node may have changed during the wait for a permit.
                     node = self.preferred
-                    seconds = min(deadline.left(), ATTEMPT_TIMEOUT + min(wait, _WAIT_PER_ATTEMPT))
+                    seconds = min(deadline.left(), ATTEMPT_TIMEOUT + min(wait, window))
                     self.settings.refresh_token()
                     response = await with_timeout(
                         seconds, self.send(node, request, waits=wait > 0.0)
@@ -227,6 +234,8 @@ class Cluster:
                 if response.status == 202:
                     # The request is still queued. Resending it with the same idempotency key
                     # preserves its position in the lock's queue.
+                    window = _WAIT_PER_ATTEMPT
+                    request.headers["prefer"] = "respond-async"
                     warns_at = math.inf
                     on_retry()
                     await asyncio.sleep(_QUEUED_DELAY)
@@ -293,7 +302,7 @@ class Cluster:
 
         connection = await node.connect(pool)
         try:
-            if waits:
+            if waits and len(self.nodes) > 1:
                 node.waiting.add(connection)
                 if node.probe_task is None or node.probe_task.done():
                     node.probe_task = create_task(self._probe_while_waiting(node))
@@ -405,7 +414,7 @@ class Cluster:
 
         A waiting request can take 25 s. If its node is paused or unreachable, the cluster could
         grant the lock long before the client finds out. The probes keep a dedicated connection
-        open, so they also detect a load balancer that has silently dropped its connections.
+        open, so they also detect a firewall that has silently dropped its connections.
         """
         while True:
             await asyncio.sleep(_PROBE_INTERVAL)

@@ -4,6 +4,7 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
 import java.security.cert.CertPathBuilderException;
+import java.net.http.HttpRequest;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
@@ -26,6 +27,12 @@ final class Call {
    */
   private static final long WAIT_TIMEOUT = SECONDS.toNanos(30);
 
+  /**
+   * With a single endpoint, the client sends no probes, because a load balancer would pass them to
+   * other nodes. Instead, it asks the node to confirm after this time that a request is queued.
+   */
+  private static final long CONFIRM_SECONDS = 1;
+
   private static final long BACKOFF_MILLIS_MIN = 20;
   private static final int DOUBLINGS_MAX = 5;
 
@@ -37,6 +44,7 @@ final class Call {
   private Consumer<Throwable> onRetry = error -> {};
   private CompletableFuture<?> caller = result;
   private boolean waitsForLock;
+  private volatile boolean needsConfirmation;
   private int retries;
   private long retryDeadline = Clock.FOREVER;
   private volatile long started = Clock.now();
@@ -106,6 +114,7 @@ final class Call {
   /** Starts a request that can wait in the queue of a lock. */
   CompletableFuture<Response> startWaiting() {
     waitsForLock = true;
+    needsConfirmation = cluster.nodes.size() == 1;
     send();
     return supervise();
   }
@@ -172,12 +181,18 @@ final class Call {
     var node = cluster.pick();
     long sent = Clock.now();
     long timeout = waitsForLock ? WAIT_TIMEOUT : Node.TIMEOUT;
-    var exchange = node.requests.send(cluster.prepare(node, request), timeout);
+    var http = cluster.prepare(node, request);
+    if (needsConfirmation) {
+      timeout = Node.TIMEOUT + SECONDS.toNanos(CONFIRM_SECONDS);
+      var copy = HttpRequest.newBuilder(http, (name, value) -> true);
+      http = copy.setHeader("Prefer", "respond-async, wait=" + CONFIRM_SECONDS).build();
+    }
+    var exchange = node.requests.send(http, timeout);
     attempt = exchange;
     // If the call completed while this attempt was starting, abort() may have missed the attempt.
     if (result.isDone()) {
       abort();
-    } else if (waitsForLock) {
+    } else if (waitsForLock && cluster.nodes.size() > 1) {
       node.watch(exchange);
     }
     exchange
@@ -190,6 +205,7 @@ final class Call {
       return;
     }
     if (error == null && response.status() == 202) {
+      needsConfirmation = false;
       failures.clear();
       retries = 0;
       // The request is still queued. Delay the next attempt, because a node that is shutting down
