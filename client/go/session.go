@@ -277,6 +277,9 @@ func (s *session) granted(sent time.Duration, response grant) {
 // addLeases implements granted. s.state.mu must be held.
 func (s *session) addLeases(sent time.Duration, response grant) {
 	for _, lease := range response.Leases {
+		if lease.Fence <= s.released {
+			s.end(fmt.Errorf("%w: a restore brought back a lease that had been released", ErrLost))
+		}
 		s.state.fences[lease.Lock] = lease.Fence
 		if lease.Index != nil {
 			s.state.indexes[lease.Lock] = *lease.Index

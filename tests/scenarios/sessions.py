@@ -354,3 +354,21 @@ def _use(program, **settings):
     (holder,) = program.cluster.get("/v1/locks/a")["holders"]
     lock.release()
     return holder["session"]
+
+
+def released_lease_is_granted_again(cluster):
+    """A client does not accept a lease that it has released, as a restored cluster may report."""
+    first = []
+
+    def restore(data):
+        if grant := re.search(rb'"session":"(\w+)"[^}]*"fence":(\d+)[^}]*"replayed"', data):
+            first[:] = first or grant.groups()
+            if grant[1] == first[0]:
+                return data.replace(b'"fence":' + grant[2], b'"fence":' + first[1])
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(restore).url])
+    program.lock("a", ttl_ms=LONG_TTL).release()
+    lock = program.lock("a", ttl_ms=LONG_TTL)
+    assert lock.fence > int(first[1])
+    lock.release()

@@ -276,6 +276,11 @@ impl Acquisition {
             result = self.request_all(&mut acquired, wait_end, is_reused, queued_session) => result,
             cause = validity.renew(&mut session, &self.wants) => Err(Error::Lost(cause)),
         };
+        // A restore can bring back a lease that this session has released.
+        let is_released = |lease: &LeaseRow| Some(lease.fence) <= session.released;
+        if acquired.leases.iter().any(is_released) {
+            validity.lose(LostCause::Broken { reason: None });
+        }
         let error = match (result, validity.loss()) {
             (Ok(()), None) => return Ok((session, acquired)),
             (Ok(()), Some(cause)) => Error::Lost(cause),

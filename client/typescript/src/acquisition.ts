@@ -227,10 +227,7 @@ export class Acquisition {
       deadline: this.#deadline,
       signals: this.#signals(session),
     });
-    for (const { lock, fence, index } of body.leases) {
-      session.fences.set(lock, fence);
-      if (index != null) session.indexes.set(lock, index);
-    }
+    for (const lease of body.leases) session.add(lease.lock, lease);
     // The response omits the hold time if the session already held the leases, which happens when
     // an attempt with a different idempotency key was granted. In that case, count `maxHoldMs` from
     // before the first attempt.
@@ -247,8 +244,7 @@ export class Acquisition {
       response = await this.#request(session, name, 0);
     }
     const { body, sentAt } = response;
-    session.fences.set(name, body.fence);
-    if (body.index != null) session.indexes.set(name, body.index);
+    session.add(name, body);
     if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
   }
 

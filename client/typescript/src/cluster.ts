@@ -239,7 +239,11 @@ export class Cluster {
         const timeoutMs = Math.min(ATTEMPT_MS + Math.min(waitMs, windowMs), leftMs);
         const headers = { ...request.headers };
         if (needsConfirmation) headers.prefer += `, wait=${CONFIRM_MS / 1000}`;
-        const response = await this.attempt<Body>(node, { ...request, headers, isProbed }, timeoutMs);
+        const response = await this.attempt<Body>(
+          node,
+          { ...request, headers, isProbed },
+          timeoutMs,
+        );
         throwIfAborted(signals);
         // Status 202 means that the request is still queued. Resending it unchanged keeps its
         // position in the lock's queue.

@@ -208,6 +208,15 @@ export class Session implements Renewable {
     }
   }
 
+  /** Records a lease from the response to an acquire request. */
+  add(lock: string, { fence, index }: { fence: number; index?: number | null }): void {
+    this.fences.set(lock, fence);
+    if (index != null) this.indexes.set(lock, index);
+    if (fence <= this.#released) {
+      this.#lose(this.#lostError("a restore brought back a lease that had been released"));
+    }
+  }
+
   /** Records that a lease reaches its maximum hold time `ms` after `sentAt`. */
   limitHold(sentAt: number, ms: number): void {
     this.#shorten(

@@ -162,6 +162,8 @@ class Session:
     def add(self, leases: list[dict[str, Any]]) -> None:
         """Records the leases from the response to an acquire request."""
         for lease in leases:
+            if lease["fence"] <= self._released:
+                self.lose("a restore brought back a lease that had been released")
             self.fences[lease["lock"]] = lease["fence"]
             if lease.get("index") is not None:
                 self.indexes[lease["lock"]] = lease["index"]

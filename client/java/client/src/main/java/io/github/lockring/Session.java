@@ -191,13 +191,19 @@ final class Session {
     var body = response.body();
     Iterable<JsonElement> leases =
         body.has("leases") ? body.getAsJsonArray("leases") : List.of(body);
+    boolean isReleased = false;
     synchronized (this) {
       for (var element : leases) {
         var lease = element.getAsJsonObject();
         String name = lease.get("lock").getAsString();
-        fences.put(name, lease.get("fence").getAsLong());
+        long fence = lease.get("fence").getAsLong();
+        isReleased |= fence <= released;
+        fences.put(name, fence);
         Response.optional(lease, "index").ifPresent(index -> indexes.put(name, index.getAsInt()));
       }
+    }
+    if (isReleased) {
+      end(State.LOST, "a restore brought back a lease that had been released");
     }
     Response.optional(body, "hold_ends_in_ms")
         .ifPresent(
