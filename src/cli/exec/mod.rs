@@ -359,7 +359,7 @@ impl Exec {
         };
 
         let mut signals = signals.and_job_control()?;
-        let result = self.run_command(&guard, &mut signals).await?;
+        let mut result = self.run_command(&guard, &mut signals).await?;
         // Most programs exit with code 0 after a graceful shutdown, whether or not their work is
         // done. If that started a period, all other hosts would skip the unfinished job.
         if self.once_per.is_some()
@@ -372,8 +372,7 @@ impl Exec {
                 signal.as_raw(),
                 self.name
             ));
-            self.release(guard, None).await;
-            return Ok(RunResult::Exited(signals::exit_code(signal)));
+            result = RunResult::Exited(signals::exit_code(signal));
         }
         match result {
             RunResult::Exited(0) => self.release(guard, self.once_per).await,

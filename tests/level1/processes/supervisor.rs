@@ -453,6 +453,19 @@ async fn job_that_stops_gracefully_on_a_signal_starts_no_period() {
     assert_eq!(lock["delay_cause"], "once_per");
 }
 
+#[tokio::test]
+async fn lock_delay_applies_to_a_periodic_job_that_stops_gracefully() {
+    let cluster = one_node().await;
+    let options = ["--ttl", "10m", "--once-per", "1h", "--lock-delay", "1m"];
+    let script = "cd \"$0\"; trap 'exit 0' TERM; : > begun; while :; do sleep 0.05; done";
+    let mut exec = Exec::start_with(&cluster, &options, script);
+    exec.wait_for_file("begun").await;
+    kill_process(exec.pid(), Signal::TERM).unwrap();
+    assert_eq!(exec.ended().await.code(), Some(143));
+    let lock = Caller::of(&cluster).lock("job").await;
+    assert_eq!(lock["delay_cause"], "lock_delay");
+}
+
 /// Regression test: the signal also kills helpers such as `tee`, which caused a clean shutdown to
 /// be reported as a failure.
 #[tokio::test]
