@@ -129,6 +129,8 @@ struct Connection<'a> {
     queue: ReplyQueue,
     forwarder: Forwarder,
     permits: Permits<'a>,
+    /// The number of the transaction that was open when the last turn ended.
+    transaction_at_turn_end: Option<u64>,
     stall_timer: StallTimer,
     /// `None` once the client has authenticated. Until then, the connection gets no permits.
     auth_deadline: Option<Instant>,
@@ -216,6 +218,7 @@ pub(crate) async fn serve_client(
         queue: ReplyQueue::default(),
         forwarder: Forwarder::default(),
         permits: node.pool.permits(),
+        transaction_at_turn_end: None,
         stall_timer: StallTimer::new(),
         auth_deadline: Some(Instant::now() + AUTH_TIMEOUT),
     };
@@ -284,6 +287,8 @@ impl Connection<'_> {
             Some(_) => (ALLOWANCE_BYTES - READ_BYTES).saturating_sub(self.queue.memory()),
         };
         let pause = self.dispatcher.run(&mut self.input, &mut self.queue, room);
+        self.permits
+            .set_growing_command(self.dispatcher.growing_command(pause));
         if self.dispatcher.session.is_authenticated {
             self.auth_deadline = None;
         }
@@ -446,9 +451,12 @@ impl Connection<'_> {
         if (!self.has_output() || is_slow) && mem::take(&mut self.dispatcher.has_advanced) {
             let used = memory - self.input.bytes_missing();
             self.permits.end_turn(used);
-            // An open transaction keeps the overdraft, because it only grows until it is complete.
-            let is_in_transaction = self.dispatcher.memory() > 0;
-            if !is_in_transaction && self.permits.try_defer(used) {
+            // A transaction that spans several turns keeps the overdraft, because it only grows
+            // until it is complete.
+            let transaction = self.dispatcher.transaction_number();
+            let earlier = mem::replace(&mut self.transaction_at_turn_end, transaction);
+            let is_same_transaction = transaction.is_some() && transaction == earlier;
+            if !is_same_transaction && self.permits.try_defer(used) {
                 self.stall_timer.reset();
             }
         }

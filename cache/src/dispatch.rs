@@ -78,6 +78,21 @@ impl<'a> Dispatcher<'a> {
         self.transaction.as_ref().map_or(0, Transaction::memory)
     }
 
+    /// Returns the number of the request that started the open transaction, if there is one.
+    pub(crate) fn transaction_number(&self) -> Option<u64> {
+        self.transaction.as_ref().map(|it| it.number)
+    }
+
+    /// Returns the number of the request that needs ever more memory until it is complete, after a
+    /// step that has ended with `pause`. That is a transaction, a request that is being received,
+    /// or a request whose replies are merged.
+    pub(crate) fn growing_command(&self, pause: Pause) -> Option<u64> {
+        self.transaction_number().or(match &self.plan {
+            Some(plan) => plan.initial_reply.is_some().then_some(self.requests),
+            None => (pause == Pause::Input).then_some(self.requests + 1),
+        })
+    }
+
     pub(crate) const fn input_bytes_max(&self) -> usize {
         if self.session.is_authenticated {
             MESSAGE_BYTES_MAX

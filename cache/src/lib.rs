@@ -53,7 +53,8 @@
 //! # Backpressure
 //!
 //! **Every waiting command completes after a bounded amount of other work**, whatever healthy
-//! clients do. `tests/fairness.rs` checks this invariant.
+//! clients do. `tests/fairness.rs` checks this invariant. If the long backlogs (see below) exceed
+//! their reserve, the bound holds only because the node disconnects clients after 30 s.
 //!
 //! Apart from a small allowance, every byte that a connection buffers needs a permit from one pool
 //! (`permits.rs`). A connection that cannot get permits waits, so no command fails because of the
@@ -78,11 +79,11 @@
 //!   the whole pool. So one connection at a time, the one that has waited longest, gets the
 //!   *overdraft*: it may exceed the pool until its usage is covered by permits again. Its usage is
 //!   still bounded by the limits on requests, transactions and replies.
-//! - **Clients that never pause.** Connections take turns. Freed permits go to waiting connections
-//!   in FIFO order. A connection that has waited may reuse its memory for 10 ms. After that, it
-//!   completes its replies and returns its permits before it waits for more. The holder of the
-//!   overdraft reads and starts nothing new while it has pending replies, unless its client does
-//!   not read (see below).
+//! - **Clients that never pause.** Connections take turns. Freed permits go to the oldest waiting
+//!   command, which keeps its place if it has to wait again (`semaphore.rs`). A connection that has
+//!   waited may reuse its memory for 10 ms. After that, it completes its replies and returns its
+//!   permits before it waits for more. The holder of the overdraft reads and starts nothing new
+//!   while it has pending replies, unless its client does not read (see below).
 //! - **Long backlogs.** A large `MGET` or pipeline stays in the input buffer for many turns. If it
 //!   was read under the overdraft, it is charged to a separate reserve of *backlog permits* at the
 //!   end of the turn. If that reserve is exhausted, the connection keeps the overdraft, and counts
@@ -124,6 +125,7 @@
 mod limits;
 mod buffer;
 mod input;
+mod semaphore;
 mod permits;
 mod scheduler;
 mod reply;

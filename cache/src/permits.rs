@@ -4,13 +4,15 @@
 //! why none of them can deadlock or starve.
 
 use std::ptr;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::limits::{ALLOWANCE_BYTES, BACKLOG_BYTES, POOL_CLASSES, READ_BYTES, TURN, WINDOW_BYTES};
+use crate::semaphore::{NO_TICKET, Permit, Semaphore, Ticket};
 
 /// The memory permits that all client connections of a node share.
 ///
@@ -20,11 +22,13 @@ use crate::limits::{ALLOWANCE_BYTES, BACKLOG_BYTES, POOL_CLASSES, READ_BYTES, TU
 pub(crate) struct Pool {
     classes: [Class; POOL_CLASSES.len()],
     /// The connection that holds this lock may use memory without permits. This prevents a deadlock
-    /// in which all connections hold some permits and wait for more.
+    /// in which all connections hold some permits and wait for more. The lock ignores tickets,
+    /// because the oldest command often belongs to the slowest client.
     overdraft: Mutex<()>,
     /// Permits for requests that were read under the overdraft, and are not finished at the end of
     /// the turn. Nobody waits for these permits.
     backlog: Semaphore,
+    next_ticket: AtomicU64,
     /// How long connections have waited for permits or the overdraft, in seconds.
     pub(crate) waits: Histogram,
     /// The number of connections that are waiting now.
@@ -37,7 +41,6 @@ struct Class {
     connection_bytes_max: usize,
     /// The total number of permits in this class.
     size: usize,
-    /// The available permits. Waiting connections are served in FIFO order.
     free: Semaphore,
 }
 
@@ -45,11 +48,15 @@ struct Class {
 #[derive(Debug)]
 pub(crate) struct Permits<'a> {
     pool: &'a Pool,
-    held: Option<(&'a Class, SemaphorePermit<'a>)>,
-    backlog: Option<SemaphorePermit<'a>>,
+    held: Option<(&'a Class, Permit<'a>)>,
+    backlog: Option<Permit<'a>>,
     overdraft: Option<Overdraft<'a>>,
     /// The end of the turn that the connection has waited for.
     turn_ends_at: Option<Instant>,
+    /// See [`Self::set_growing_command`].
+    growing_command: Option<u64>,
+    /// The place in the pool's queues that the current command got when it first had to wait.
+    ticket: Ticket,
 }
 
 /// The right to use memory without permits.
@@ -89,6 +96,7 @@ impl Pool {
             }),
             overdraft: Mutex::new(()),
             backlog: Semaphore::new(BACKLOG_BYTES),
+            next_ticket: AtomicU64::new(0),
             waiting: Gauge::default(),
             // From 1 ms to 66 s.
             waits: Histogram::new(exponential_buckets(0.001, 4.0, 9)),
@@ -103,11 +111,13 @@ impl Pool {
             backlog: None,
             overdraft: None,
             turn_ends_at: None,
+            growing_command: None,
+            ticket: NO_TICKET,
         }
     }
 
     fn has_waiters(&self) -> bool {
-        self.classes.iter().any(Class::has_waiters)
+        self.classes.iter().any(|class| class.free.has_waiters())
     }
 
     fn class_for(&self, bytes: usize) -> &Class {
@@ -115,16 +125,6 @@ impl Pool {
             .iter()
             .find(|class| bytes <= class.connection_bytes_max)
             .expect("the last class has no limit")
-    }
-}
-
-impl Class {
-    /// Whether a connection may be waiting for permits of this class.
-    ///
-    /// The semaphore assigns released permits to its first waiter even if that waiter needs more,
-    /// so no permits are available while any connection is waiting.
-    fn has_waiters(&self) -> bool {
-        self.free.available_permits() == 0
     }
 }
 
@@ -147,12 +147,22 @@ impl<'a> Permits<'a> {
         }
         self.held
             .as_ref()
-            .is_some_and(|(class, _)| class.has_waiters())
+            .is_some_and(|(class, _)| class.free.has_waiters())
     }
 
     /// Whether the connection holds backlog permits that a waiting connection may soon need.
     pub(crate) fn is_backlog_needed(&self) -> bool {
         self.backlog.is_some() && self.pool.has_waiters()
+    }
+
+    /// Records the number of the command that is accumulating memory, if any. Such a command keeps
+    /// its place in the pool's queues from one wait to the next, and all other work starts at the
+    /// back.
+    pub(crate) fn set_growing_command(&mut self, number: Option<u64>) {
+        if number.is_none() || number != self.growing_command {
+            self.ticket = NO_TICKET;
+        }
+        self.growing_command = number;
     }
 
     /// Reserves room for one step of a connection that uses `used` bytes, without waiting. Returns
@@ -167,10 +177,7 @@ impl<'a> Permits<'a> {
         // `WINDOW_BYTES` if the class is completely free, half of that if the class is 75% free,
         // and 0 if at most 50% is free.
         let class = self.class_for(used + WINDOW_BYTES);
-        let spare = class
-            .free
-            .available_permits()
-            .saturating_sub(class.size / 2);
+        let spare = class.free.available().saturating_sub(class.size / 2);
         let windows_per_half = class.size / 2 / WINDOW_BYTES;
         let wanted = used + spare / windows_per_half;
         if wanted > self.covered() {
@@ -197,7 +204,7 @@ impl<'a> Permits<'a> {
 
         let surplus = self.covered().saturating_sub(used);
         if let Some((_, permits)) = &mut self.held {
-            drop(permits.split(surplus));
+            permits.release(surplus);
         }
         self.overdraft = None;
         true
@@ -234,8 +241,8 @@ impl<'a> Permits<'a> {
         if self.overdraft.is_none() {
             return true;
         }
-        let debt = u32::try_from(used.saturating_sub(self.covered())).unwrap_or(u32::MAX);
-        let Ok(mut permits) = self.pool.backlog.try_acquire_many(debt) else {
+        let debt = used.saturating_sub(self.covered());
+        let Some(mut permits) = self.pool.backlog.try_acquire(debt, NO_TICKET) else {
             return false;
         };
         if let Some(earlier) = self.backlog.take() {
@@ -246,8 +253,7 @@ impl<'a> Permits<'a> {
         true
     }
 
-    /// Waits until the connection may use `bytes` in total. This is cancel safe, but a cancelled
-    /// call loses its place in the queue.
+    /// Waits until the connection may use `bytes` in total. This is cancel safe.
     pub(crate) async fn cover(&mut self, bytes: usize) {
         if let Some(overdraft) = &mut self.overdraft {
             overdraft.bytes_max = bytes;
@@ -259,11 +265,14 @@ impl<'a> Permits<'a> {
         }
 
         let _timer = WaitTimer::start(self.pool);
+        if self.ticket == NO_TICKET {
+            self.ticket = self.pool.next_ticket.fetch_add(1, Ordering::Relaxed);
+        }
         tokio::select! {
             biased;
             // If the request exceeds the size of the class, this branch never completes, and the
             // connection waits for the overdraft.
-            Ok(permits) = class.free.acquire_many(self.missing(class, bytes)) => {
+            permits = class.free.acquire(self.missing(class, bytes), self.ticket) => {
                 self.add(class, permits);
             }
             _turn = self.pool.overdraft.lock() => {
@@ -276,9 +285,9 @@ impl<'a> Permits<'a> {
     /// Releases the backlog permits that a connection with `used` bytes has no use for.
     fn shrink_backlog(&mut self, used: usize) {
         let surplus = self.covered_outside_classes().saturating_sub(used);
-        self.backlog = self.backlog.take().and_then(|mut permits| {
-            drop(permits.split(surplus)?);
-            Some(permits).filter(|rest| rest.num_permits() > 0)
+        self.backlog.take_if(|permits| {
+            permits.release(surplus);
+            permits.count() == 0
         });
     }
 
@@ -292,23 +301,23 @@ impl<'a> Permits<'a> {
     fn try_hold(&mut self, class: &'a Class, bytes: usize) -> bool {
         class
             .free
-            .try_acquire_many(self.missing(class, bytes))
+            .try_acquire(self.missing(class, bytes), self.ticket)
             .map(|permits| self.add(class, permits))
-            .is_ok()
+            .is_some()
     }
 
     /// How many more permits of this class the connection needs to cover `bytes`.
-    fn missing(&self, class: &Class, bytes: usize) -> u32 {
+    fn missing(&self, class: &Class, bytes: usize) -> usize {
         let covered = match &self.held {
             Some((own, _)) if ptr::eq(*own, class) => self.covered(),
             _ => self.covered_outside_classes(),
         };
-        u32::try_from(bytes.saturating_sub(covered)).unwrap_or(u32::MAX)
+        bytes.saturating_sub(covered)
     }
 
     /// Adds permits of `class`, and releases any permits that the connection holds in a different
     /// class.
-    fn add(&mut self, class: &'a Class, permits: SemaphorePermit<'a>) {
+    fn add(&mut self, class: &'a Class, permits: Permit<'a>) {
         match &mut self.held {
             Some((own, held)) if ptr::eq(*own, class) => held.merge(permits),
             held => *held = Some((class, permits)),
@@ -317,17 +326,14 @@ impl<'a> Permits<'a> {
 
     /// How many bytes the connection may use: its allowance plus its permits.
     fn covered(&self) -> usize {
-        let held = self
-            .held
-            .as_ref()
-            .map_or(0, |(_, permits)| permits.num_permits());
+        let held = self.held.as_ref().map_or(0, |(_, permits)| permits.count());
         self.covered_outside_classes() + held
     }
 
     /// The allowance plus the backlog permits.
     fn covered_outside_classes(&self) -> usize {
         let backlog = self.backlog.as_ref();
-        ALLOWANCE_BYTES + backlog.map_or(0, SemaphorePermit::num_permits)
+        ALLOWANCE_BYTES + backlog.map_or(0, Permit::count)
     }
 }
 
@@ -359,7 +365,7 @@ mod tests {
     fn available(pool: &Pool) -> usize {
         pool.classes
             .iter()
-            .map(|class| class.free.available_permits())
+            .map(|class| class.free.available())
             .sum()
     }
 
@@ -396,12 +402,15 @@ mod tests {
 
         second.cover(40 * MIB).now_or_never().unwrap();
         assert!(!second.try_defer(40 * MIB), "too few are left");
+        let mut third = pool.permits();
+        let mut waiting = pin!(third.cover(8 * MIB));
+        assert!(waiting.as_mut().now_or_never().is_none());
         assert!(first.settle(MIB) && first.is_backlog_needed());
         assert!(second.try_defer(40 * MIB) && !second.is_overdrawn());
 
         assert!(first.settle(0) && second.settle(0));
         assert!(!first.holds_any());
-        assert_eq!(pool.backlog.available_permits(), BACKLOG_BYTES);
+        assert_eq!(pool.backlog.available(), BACKLOG_BYTES);
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use crate::reply::{Refusal, Reply};
 #[derive(Debug)]
 pub(crate) struct Transaction {
     /// Identifies the transaction within its connection.
-    number: u64,
+    pub(crate) number: u64,
     entries: Vec<Entry>,
     commands: usize,
     bytes: usize,

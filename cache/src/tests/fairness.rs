@@ -270,6 +270,63 @@ async fn slow_reader_of_a_long_pipeline_does_not_keep_the_overdraft() {
     tokio::try_join!(requests.write_all(&pipeline), reader, writer).unwrap();
 }
 
+/// Regression test: a write of many values went to the back of the queue after each value.
+#[tokio::test(start_paused = true)]
+async fn steady_readers_do_not_starve_a_write_of_many_values() {
+    // With room for many readers, the write is unlikely to get the overdraft by chance.
+    let [small, _, large] = CLASSES;
+    start([small, (2 << 20, 4 << 20), large]).await;
+    let mut stream = connect_in_memory("a").unwrap();
+    send(&mut stream, &set(Place::Local, LARGE)).await.unwrap();
+    receive(&mut stream, "+OK\r\n".len()).await.unwrap();
+
+    let (key, value) = (key(Place::Local, SMALL), vec![0; 10 * KB]);
+    let pairs = [&key[..], &value[..]].repeat(150);
+    let mset = command(&[&[&b"MSET"[..]][..], &pairs].concat());
+    let sets = command(&[b"SET", &key, &value]).repeat(150);
+    let transaction = [b"MULTI\r\n", &sets[..], b"EXEC\r\n"].concat();
+    let replies = ["+OK\r\n", "*150\r\n", &"+QUEUED\r\n+OK\r\n".repeat(150)].concat();
+
+    let until = Instant::now() + Duration::from_secs(4);
+    let reader = &workloads(Place::Local)[0];
+    let readers = try_join_all((0..60).map(|_| run(reader, until)));
+    let writer = async {
+        sleep(Duration::from_secs(1)).await;
+        for (request, reply) in [(mset, "+OK\r\n"), (transaction, &replies)] {
+            send(&mut stream, &request).await?;
+            receive(&mut stream, reply.len()).await?;
+        }
+        assert!(Instant::now() < until, "the readers had to stop first");
+        Ok(())
+    };
+    tokio::try_join!(readers, writer).unwrap();
+}
+
+/// Regression test: every turn ended within a transaction, so the overdraft was never passed on.
+#[tokio::test(start_paused = true)]
+async fn pipeline_of_transactions_does_not_keep_the_overdraft() {
+    start(CLASSES).await;
+    let key = key_with_prefix(Place::Local, &"k".repeat(100));
+    let mut other = connect_in_memory("a").unwrap();
+    let store = command(&[b"SET", &key, &vec![0; 2 * KB]]);
+    send(&mut other, &store).await.unwrap();
+    receive(&mut other, "+OK\r\n".len()).await.unwrap();
+
+    let (mut replies, mut requests) = tokio::io::split(connect_in_memory("a").unwrap());
+    let gets = command(&[b"GET", &key]).repeat(600);
+    let pipeline = [b"MULTI\r\n", &gets[..], b"EXEC\r\n"].concat().repeat(80);
+    let reader = async {
+        requests.write_all(&pipeline).await?;
+        receive(&mut replies, 40_000 * KB).await
+    };
+    let writer = async {
+        sleep(Duration::from_secs(3)).await;
+        send(&mut other, &set(Place::Local, 3_000 * KB)).await?;
+        receive(&mut other, "+OK\r\n".len()).await
+    };
+    tokio::try_join!(reader, writer).unwrap();
+}
+
 /// `SEEDS` sets the number of mixes.
 #[test]
 fn healthy_clients_are_neither_starved_nor_disconnected() {
