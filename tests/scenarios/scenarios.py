@@ -101,6 +101,9 @@ def _start_behind_proxy(cluster, lost_grants):
     """Starts a program that does not get the answer to a grant, once for each item of the list."""
 
     def change(data):
+        if lost_grants:
+            # A renewal would report the grant instead.
+            data = data.replace(b'"granted":', b'"ignored":')
         is_grant = b'"fence"' in data and b'"replayed"' in data
         return b"" if is_grant and lost_grants and lost_grants.pop() else data
 
