@@ -174,7 +174,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[command(after_help = "\
 Examples:
   lockring exec nightly-report -- ./report.sh
-  lockring exec nightly-report --once-per 20h --quiet --conflict-exit-code 0 -- ./report.sh
+  lockring exec nightly-report --once-per 20h --max-hold 4h -q -E 0 -- ./report.sh
   lockring exec scheduler --wait 365d --value http://10.0.0.7:8080 -- ./scheduler
   lockring exec render --permits 1/4 --wait 1h --max-hold 30m -- ./render.sh
   lockring exec db/migrate --ttl 30s --wait 10m -- sh -c 'migrate --fence $LOCKRING_FENCE'
