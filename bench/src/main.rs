@@ -101,6 +101,9 @@ const KILLS: usize = 3;
 /// The directory for unpublished results. It also holds the intermediate results of a full run
 /// until the run is complete.
 const UNPUBLISHED: &str = "target/bench";
+/// Long enough to fill lockring's idempotency window and event history, and for ZooKeeper's JVM to
+/// compile its hot code.
+const WARM_UP: Duration = Duration::from_secs(30);
 const DISK_SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Timeout for one workload. No workload should take this long.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -193,6 +196,7 @@ impl Options {
             (Duration::from_secs(3), 1_000_000)
         };
         Scale {
+            warm_up: if self.quick { measured } else { WARM_UP },
             measured,
             leases: self.leases.unwrap_or(leases),
         }
@@ -290,6 +294,16 @@ async fn measure<C: Cluster>(
     let mut servers = Servers::new(data, workloads[0].round_trip())?;
     let cluster = C::start(&mut servers).await?;
     servers.wait_until(async || cluster.leader().await).await?;
+
+    if workloads[0].needs_warm_up() {
+        let scale = Scale {
+            measured: scale.warm_up,
+            ..scale
+        };
+        let warm_up = Workload::Clients256.run(&cluster, &mut servers, scale);
+        let figures = timeout(TIMEOUT, warm_up).await?.context("warm-up")?;
+        eprintln!("  warm-up: {figures}");
+    }
 
     // The previous cluster's data has just been deleted, and the file system frees the blocks
     // asynchronously. That can delay every fsync on the disk by 40 ms, which is enough to determine

@@ -45,7 +45,7 @@ pub(crate) enum Workload {
     Spread256,
     /// 256 tasks share one client, and each acquires and releases its own lock
     SharedClient,
-    /// 16 clients contend for one lock
+    /// 16 instances of the system's client library contend for one lock
     HotLock,
     /// 64 clients look up the holder of a lock
     Reads,
@@ -68,9 +68,10 @@ pub(crate) enum Workload {
     Failover,
 }
 
-/// How long to measure, and how many leases to hold.
+/// How long to warm up a cluster, how long to measure, and how many leases to hold.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scale {
+    pub(crate) warm_up: Duration,
     pub(crate) measured: Duration,
     pub(crate) leases: usize,
 }
@@ -124,6 +125,14 @@ impl Workload {
         }
     }
 
+    /// Whether the cluster is warmed up before this workload.
+    ///
+    /// With added latency, the network limits the results. The other exceptions measure memory and
+    /// failover time.
+    pub(crate) fn needs_warm_up(self) -> bool {
+        self.round_trip().is_zero() && !self.needs_own_cluster()
+    }
+
     /// Whether this workload leaves the cluster unusable for other workloads.
     pub(crate) fn needs_own_cluster(self) -> bool {
         matches!(self, Self::Leases | Self::Failover)
@@ -165,6 +174,10 @@ impl Workload {
                 let tasks = cluster.shared_clients(self.clients()).await?;
                 self.repeat(tasks, servers, scale).await
             }
+            Self::HotLock => {
+                let clients = library_clients(cluster, self.clients()).await?;
+                self.repeat(clients, servers, scale).await
+            }
             Self::Leases => hold(clients().await?, servers, scale.leases).await,
             Self::ZonesPaced | Self::RegionsPaced => pace(clients().await?, servers, scale).await,
             Self::Failover => kill_leader(cluster, servers, self.clients()).await,
@@ -187,6 +200,15 @@ impl Workload {
         let prefix = format!("{self:?}-");
         lockring_load::measure(clients, work, &prefix, &servers.pids, scale.measured).await
     }
+}
+
+/// Opens `count` separate instances of the system's client library.
+async fn library_clients<C: Cluster>(cluster: &C, count: usize) -> Result<Vec<C::SharedClient>> {
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        clients.extend(cluster.shared_clients(1).await?);
+    }
+    Ok(clients)
 }
 
 /// Runs a paced workload: each client acquires one lock per second, at a random time within that
@@ -248,12 +270,7 @@ async fn kill_leader<C: Cluster>(
 ) -> Result<Figures> {
     let tally = Rc::new(Tally::new(&servers.pids)?);
     let mut tasks = JoinSet::new();
-    for _ in 0..clients {
-        let client = cluster
-            .shared_clients(1)
-            .await?
-            .pop()
-            .context("no client")?;
+    for client in library_clients(cluster, clients).await? {
         tasks.spawn_local(keep_acquiring(client, Rc::clone(&tally)));
     }
     let leader = cluster.leader().await?;
