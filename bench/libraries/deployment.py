@@ -58,6 +58,7 @@ class Deployment(ExitStack):
         self.tokens = [secrets.token_hex(), secrets.token_hex()]
 
         ports = {id: [self.reserve_port() for _ in range(3)] for id in (1, 2, 3)}
+        self.api_ports = [api for api, *_ in ports.values()]
         self.redis_ports = [redis for *_, redis in ports.values()]
         self.ca = str(self.folder / "ca.pem")
         self.environment = os.environ | {
