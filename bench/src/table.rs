@@ -109,7 +109,11 @@ pub(crate) fn page(results: &Results) -> String {
          ![Failover](failover.svg)\n\n\
          ## All workloads\n\n\
          {all}\n\
-         ## Host and software versions\n\n{setup}",
+         ## Host and software versions\n\n\
+         The release archives are built with profile-guided optimization. A binary from `cargo \
+         install` or `cargo build --release` [uses more CPU \
+         time](../../docs/internals/performance.md#profile-guided-optimization).\n\n\
+         {setup}",
         date = results.date,
         main = main_table(results, &systems, ROWS),
         trips = 2.0 * trip,
