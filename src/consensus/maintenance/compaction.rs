@@ -58,7 +58,8 @@ impl Replica {
     }
 
     /// Requests a new snapshot if the current one has been deleted, because the node could not
-    /// start again without it.
+    /// start again without it. A data directory that was wiped is left empty, so that it can be
+    /// used anew.
     pub async fn replace_deleted_snapshot(&self) {
         let snapshots = &self.inner.snapshots;
         if snapshots.current().is_none() {
@@ -66,7 +67,7 @@ impl Replica {
         }
         // A snapshot is deleted only after its successor is complete, so one always exists.
         let files = snapshots.files().clone();
-        if let Ok(true) = offload(move || files.is_empty()).await {
+        if let Ok(true) = offload(move || files.is_missing()).await {
             tracing::warn!("the snapshot was deleted, writing a new one");
             self.compact().await;
         }

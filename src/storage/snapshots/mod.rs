@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::disk::{BYTES_PER_SYNC, Disk};
+use super::identity::has_raft_state;
 
 pub use self::file::{Sink, SnapshotReader, encode};
 pub use self::incoming::IncomingSnapshot;
@@ -166,14 +167,16 @@ impl Snapshots {
         self.list_with_suffix(COMPLETE)
     }
 
-    /// Whether there is no complete snapshot, possibly because the directory was deleted.
+    /// Whether there is no complete snapshot, although the data directory has not been wiped.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        match self.list() {
+    pub fn is_missing(&self) -> bool {
+        let is_empty = match self.list() {
             Ok(names) => names.is_empty(),
             Err(SnapshotError::Io { source, .. }) => source.kind() == io::ErrorKind::NotFound,
             Err(_) => false,
-        }
+        };
+        let is_in_use = |data_dir| has_raft_state(&*self.disk, data_dir).unwrap_or(false);
+        is_empty && self.dir.parent().is_some_and(is_in_use)
     }
 
     /// Durably writes a snapshot. See [`encode`] for `meta` and `payload`.

@@ -263,7 +263,12 @@ async fn snapshot_that_does_not_fit_on_the_disk_is_refused() {
 }
 
 #[test]
-fn deleted_directory_counts_as_empty() {
-    let missing = Snapshots::read_only(Arc::new(FaultDisk::new()), Path::new("missing"));
-    assert!(missing.is_empty());
+fn snapshot_is_missing_only_if_the_log_still_exists() {
+    let disk = FaultDisk::new();
+    let deleted = Snapshots::read_only(Arc::new(disk.clone()), Path::new("data/snapshots"));
+    assert!(!deleted.is_missing());
+
+    disk.create_dir(Path::new("data/wal")).unwrap();
+    disk.create(Path::new("data/wal/segment")).unwrap();
+    assert!(deleted.is_missing());
 }
