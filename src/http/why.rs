@@ -95,8 +95,15 @@ struct EarlierEvents {
     grant: Option<GrantEvent>,
     /// The time at which the lease reaches its maximum hold time.
     hold_until: Option<ClusterTime>,
-    /// The wall-clock time and the reason of the lease's first revocation.
-    revocation: Option<(u64, Reason)>,
+    revocation: Option<Revocation>,
+}
+
+/// The first revocation of a lease.
+#[derive(Debug)]
+struct Revocation {
+    at: ClusterTime,
+    wall_ms: u64,
+    reason: Reason,
 }
 
 /// The revision and the wall-clock time of a grant.
@@ -144,11 +151,12 @@ impl Search {
                 }
             }
             EventData::RevokeRequested { fence, reason, .. } => {
-                self.held
-                    .entry(*fence)
-                    .or_default()
-                    .revocation
-                    .get_or_insert_with(|| (event.wall_ms, reason.clone()));
+                let earlier = self.held.entry(*fence).or_default();
+                earlier.revocation.get_or_insert_with(|| Revocation {
+                    at: event.at,
+                    wall_ms: event.wall_ms,
+                    reason: reason.clone(),
+                });
             }
             EventData::LeaseEnded { fence, times, .. } => {
                 let lease = Lease {
@@ -286,10 +294,11 @@ impl Lease {
 
     /// States the cause in one sentence, and then describes what happened before the lease ended.
     fn sentences(&self) -> impl Iterator<Item = String> {
-        let revocation = self.earlier.revocation.as_ref().map(|(wall_ms, reason)| {
+        let revocation = self.earlier.revocation.as_ref().map(|revocation| {
             format!(
-                "An operator had revoked the lease at {}: \"{reason}\".",
-                timestamp::format(*wall_ms)
+                "An operator had revoked the lease at {}: \"{}\".",
+                timestamp::format(revocation.wall_ms),
+                revocation.reason
             )
         });
         let detail = self.root_cause().map(|cause| cause.detail.to_owned());
@@ -356,7 +365,10 @@ impl Lease {
         // Clients renew after each third of the TTL.
         let two_renewals_ms = ttl_ms / 3 * 2;
         let is_overdue = self.ms_since(self.times.renewed) > two_renewals_ms;
-        let is_revoked = self.earlier.revocation.is_some();
+        // Operators also revoke the leases of holders that have already stopped renewing.
+        let revocation = self.earlier.revocation.as_ref();
+        let is_revoked =
+            revocation.is_some_and(|it| it.at.ms_since(self.times.renewed) <= two_renewals_ms);
         let cause = self.end.cause?;
         let has_stopped = self.is_released() || self.was_given_up() || cause == Cause::Died;
 
@@ -374,10 +386,10 @@ impl Lease {
             },
             _ if self.is_near_max_hold() => RootCause {
                 clause: " shortly before its maximum hold time",
-                detail: "A holder stops ahead of that limit, so the limit is the likely reason.",
+                detail: "A holder stops ahead of that limit, but its work may also have been done.",
             },
-            // The holder has never renewed, so nothing points to late responses.
-            Cause::GaveUp if !is_overdue && self.times.renewed == self.times.since => return None,
+            // The holder has not renewed since the grant, so nothing points to late responses.
+            Cause::GaveUp if !is_overdue && self.times.renewed <= self.times.since => return None,
             Cause::GaveUp if !is_overdue => RootCause {
                 clause: ", although its renewals reached the cluster",
                 detail: "The responses must have arrived too late, unless the holder had lost \

@@ -263,6 +263,8 @@ fn first_sentence_names_the_root_cause() {
     assert_has(&first(held().pause(15)), &["after a cluster outage"]);
     assert_has(&first(held().revoke().close(1)), &["after a revocation"]);
     assert_has(&first(held().work(1).give_up()), &["renewals reached"]);
+    let already_silent = first(held().work(8).revoke().work(2));
+    assert_has(&already_silent, &["had stopped renewing"]);
     assert_has(&first(Log::held(Some(3_100)).close(1)), &["maximum hold"]);
 }
 
@@ -288,6 +290,10 @@ fn causes_are_told_apart_also_if_the_holder_stops_by_itself() {
     assert_causes(held().restart(15).work(1).renew(1).give_up(), &["outage"]);
     assert_causes(held().work(1).give_up(), &["slow disks"]);
     assert_causes(Log::default().acquire(1, None).work(1).give_up(), &[]);
+    let mut opened = Log::default();
+    opened.apply(Some(Op::Open(new_session(1)))).work(1);
+    opened.acquire_by(Acquirer::Session(session(1)), None);
+    assert_causes(opened.work(1).give_up(), &[]);
     assert_causes(held().work(8).give_up(), &["stopped renewing"]);
     assert_causes(held().revoke().give_up(), &["revoked"]);
     assert_causes(Log::held(Some(3_100)).give_up(), &["maximum hold"]);
