@@ -86,8 +86,14 @@ fn known<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Opti
 
 /// Deserializes the cause of a session's end. A cause that this client does not recognize is
 /// treated like a cause that the cluster has forgotten, because the session has ended either way.
-fn any_cause<'de, D: Deserializer<'de>, T: From<SessionEndCause>>(from: D) -> Result<T, D::Error> {
-    Ok(known(from)?.unwrap_or(SessionEndCause::NeverExisted).into())
+fn any_cause<'de, D: Deserializer<'de>>(from: D) -> Result<SessionEndCause, D::Error> {
+    Ok(known(from)?.unwrap_or(SessionEndCause::NeverExisted))
+}
+
+/// Like [`any_cause`], but `null` means that the session has not ended.
+fn optional_cause<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SessionEndCause>, D::Error> {
+    let value = Option::<serde_json::Value>::deserialize(from)?;
+    Ok(value.and_then(|value| any_cause(value).ok()))
 }
 
 #[cfg(test)]
@@ -104,11 +110,10 @@ mod tests {
         assert_eq!(event.ok(), Some(SessionEvent::Ended { cause, reason }));
 
         let session = SessionId::from_bits(1);
-        let row = json!({"session": session, "cause": "since_version_9"});
-        assert_eq!(
-            from_value::<SessionRenewal>(row).unwrap().cause,
-            Some(cause)
-        );
+        let renewal = |cause| from_value(json!({"session": session, "cause": cause}));
+        let cause_of = |cause| renewal(cause).map(|it: SessionRenewal| it.cause).unwrap();
+        assert_eq!(cause_of(Some("since_version_9")), Some(cause));
+        assert_eq!(cause_of(None), None);
     }
 
     #[test]

@@ -190,7 +190,7 @@ pub struct SessionRenewal {
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
-        deserialize_with = "super::any_cause"
+        deserialize_with = "super::optional_cause"
     )]
     pub cause: Option<SessionEndCause>,
     /// Why the session was not renewed even though it may still exist. The code is `forbidden` if
