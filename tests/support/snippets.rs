@@ -24,7 +24,7 @@ pub(crate) fn run<'a>(
     let mut shown = Vec::new();
     for (nth, (language, code)) in blocks.enumerate() {
         script += &match language {
-            "sh" => format!("echo '== {nth}'\n{code}"),
+            "sh" => format!("echo '== {nth}'\n{code}\n"),
             "python" => format!("echo '== {nth}'\npython3 -B - <<'END'\n{code}END\n"),
             "text" => {
                 shown.push((nth - 1, code));

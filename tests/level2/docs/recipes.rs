@@ -94,7 +94,7 @@ async fn host_reboots_and_editor_takes_over() {
 }
 
 #[tokio::test]
-async fn host_that_lost_power_while_it_was_waiting_does_not_block_reboots() {
+async fn host_that_was_waiting_or_was_revoked_does_not_block_reboots() {
     let cluster = one_node().await;
     let page = include_str!("../../../docs/guides/reclaiming.md");
     let after_boot = snippets::blocks(page).nth(1).unwrap();
@@ -102,9 +102,18 @@ async fn host_that_lost_power_while_it_was_waiting_does_not_block_reboots() {
 lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry --wait 1m &
 until lockring locks show reboot/web --json | jq -e '.queue[0]'; do sleep 0.1; done"#;
     let next_host = "lockring release reboot/web --owner other
-lockring acquire reboot/web --owner next";
+lockring exec reboot/web --wait 0 -- true";
+    let revoked = r#"lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry
+lockring revoke reboot/web --within 1h --reason 'too slow'"#;
 
-    let blocks = [("sh", still_waiting), after_boot, ("sh", next_host)];
+    let blocks = [
+        ("sh", still_waiting),
+        after_boot,
+        ("sh", next_host),
+        ("sh", revoked),
+        after_boot,
+        ("sh", "lockring acquire reboot/web --owner last"),
+    ];
     let directory = tempfile::tempdir().unwrap();
     snippets::run(blocks.into_iter(), directory.path(), &cluster.endpoints());
 }
