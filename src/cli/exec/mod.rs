@@ -222,7 +222,8 @@ pub(super) struct Exec {
     /// close` cannot cancel the wait.
     ///
     /// To force an early run, use `lockring break`, which shortens the rest of the period to at
-    /// most 1m. Then run exec with --wait 2m.
+    /// most 1m. Then run exec with --wait 2m and without this option, which would start a new
+    /// period.
     #[arg(long, value_parser = parse_period, value_name = "TIME")]
     once_per: Option<Duration>,
     /// Keep the lock unavailable for TIME if it is lost or a signal terminates the command

@@ -12,6 +12,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
+import java.time.temporal.ChronoUnit;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
@@ -76,9 +77,10 @@ class PagesTest {
             executor);
     done.get();
 
-    var scheduled = Instant.parse("2027-01-04T02:00:00Z");
-    for (int run = 0; run < 2; run++) {
-      var free = client.tryLock("reports/" + scheduled);
+    for (var time : new String[] {"2027-01-04T02:00:00Z", "2027-01-04T02:31:07Z"}) {
+      var scheduled = Instant.parse(time);
+      var name = "reports/" + scheduled.truncatedTo(ChronoUnit.HOURS);
+      var free = client.tryLock(name);
       if (free.isPresent()) {
         try (var lease = free.get()) {
           write(lease.fence());
@@ -87,7 +89,8 @@ class PagesTest {
       }
     }
 
-    try (var lease = client.lock(LockRequest.of("reports/" + scheduled), Duration.ZERO)) {
+    var name = "reports/2027-01-04T02:00:00Z";
+    try (var lease = client.lock(LockRequest.of(name), Duration.ZERO)) {
       write(lease.fence());
       lease.complete(Duration.ofHours(2));
     } catch (LockTimeoutException e) {
