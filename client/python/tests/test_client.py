@@ -277,7 +277,8 @@ class ClientTest(unittest.TestCase):
         with Client(proxy.url).lock("queued"):
             heads = [request.split(b"\r\n\r\n")[0] for request in proxy.requests]
             first, second = (head for head in heads if b"/acquire " in head)
-            self.assertEqual(first, second)
+            # Only the first attempt asks for an early confirmation that the request is queued.
+            self.assertEqual(first, second + b", wait=1")
 
     def test_waiting_request_is_repeated_at_the_leader_after_a_pause(self) -> None:
         leader = FaultyProxy(ENDPOINTS[0])

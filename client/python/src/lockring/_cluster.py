@@ -35,7 +35,8 @@ ATTEMPT_TIMEOUT = 3.0
 # client must then send the request again.
 _WAIT_PER_ATTEMPT = 25.0
 # With a single endpoint, the client sends no probes, because a load balancer would pass them to
-# other nodes. Instead, it asks the node to confirm after this many seconds that a request is queued.
+# other nodes. Instead, it asks the node to confirm after this many seconds that a request is
+# queued.
 _CONFIRM_WINDOW = 1
 # After errors with these statuses, the same request can succeed at another node.
 _CANNOT_SERVE = {502, 503, 504}
