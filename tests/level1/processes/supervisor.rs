@@ -423,8 +423,8 @@ async fn run_fails_if_the_script_exits_with_0_and_its_worker_is_cut_short() {
 #[tokio::test]
 async fn job_that_stops_gracefully_on_a_signal_starts_no_period() {
     let cluster = one_node().await;
-    let options = ["--ttl", "10m", "--once-per", "1h", "--lock-delay", "1m"];
-    // Each run can start only if the previous run has started neither a period nor a lock delay.
+    let options = ["--ttl", "10m", "--once-per", "1h"];
+    // Each run can start only if the previous run has not started a period.
     for signal in [Signal::TERM, Signal::INT, Signal::QUIT] {
         let script =
             "cd \"$0\"; trap 'exit 0' TERM INT QUIT; : > begun; while :; do sleep 0.05; done";
