@@ -367,13 +367,14 @@ impl Lease {
         let is_overdue = self.ms_since(self.times.renewed) > two_renewals_ms;
         // Operators also revoke the leases of holders that have already stopped renewing.
         let revocation = self.earlier.revocation.as_ref();
-        let is_revoked =
-            revocation.is_some_and(|it| it.at.ms_since(self.times.renewed) <= two_renewals_ms);
+        let is_revoked_while_alive = revocation.is_some_and(|it| {
+            self.is_released() || it.at.ms_since(self.times.renewed) <= ttl_ms / 2
+        });
         let cause = self.end.cause?;
         let has_stopped = self.is_released() || self.was_given_up() || cause == Cause::Died;
 
         Some(match cause {
-            _ if has_stopped && is_revoked => RootCause {
+            _ if has_stopped && is_revoked_while_alive => RootCause {
                 clause: " after a revocation",
                 detail: "A holder stops when its lease is revoked, so the revocation is the likely \
                          reason.",
@@ -395,11 +396,17 @@ impl Lease {
                 detail: "The responses must have arrived too late, unless the holder had lost \
                          another lock. Check for slow disks on the nodes and for network problems.",
             },
-            Cause::Expired if is_revoked => RootCause {
+            Cause::Expired if is_revoked_while_alive => RootCause {
                 clause: " after a revocation",
                 detail: "A Redis client cannot extend a revoked lock. Any other kind of holder had \
                          either stopped because of the revocation or stopped renewing for another \
                          reason.",
+            },
+            Cause::Expired if revocation.is_some() => RootCause {
+                clause: " after a gap in renewals and a revocation",
+                detail: "The holder had probably stopped renewing before the revocation. However, \
+                         a Redis client may have been about to extend the lock, which a revocation \
+                         prevents.",
             },
             // The TTL is so short that a stall too brief to be recorded as an outage can make the
             // holder miss two renewals.

@@ -263,8 +263,11 @@ fn first_sentence_names_the_root_cause() {
     assert_has(&first(held().pause(15)), &["after a cluster outage"]);
     assert_has(&first(held().revoke().close(1)), &["after a revocation"]);
     assert_has(&first(held().work(1).give_up()), &["renewals reached"]);
-    let already_silent = first(held().work(8).revoke().work(2));
-    assert_has(&already_silent, &["had stopped renewing"]);
+    // The holder may be dead, or a Redis client that extends its lock late.
+    let revoked_late = first(held().work(6).revoke().work(4));
+    assert_has(&revoked_late, &["after a gap in renewals and a revocation"]);
+    let released = first(held().work(8).revoke().close(1));
+    assert_has(&released, &["after a revocation"]);
     assert_has(&first(Log::held(Some(3_100)).close(1)), &["maximum hold"]);
 }
 
