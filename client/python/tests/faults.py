@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any, BinaryIO, Callable, Optional
 from unittest import mock
 
-from lockring import Client
+from lockring import Client, _cluster
 
 
 def response(status: str, body: str) -> bytes:
@@ -33,6 +33,20 @@ def after_responses(client: Client, act: Callable[[str], None]) -> AbstractConte
         return answer
 
     return mock.patch.object(cluster, "send", send_and_act)
+
+
+def with_null_fields() -> AbstractContextManager[object]:
+    """Adds optional fields as `null` to the results of renewals, which the API allows."""
+    parse = _cluster._parse
+
+    def parse_and_add(status: int, body: bytes) -> dict[str, Any]:
+        parsed = parse(status, body)
+        for result in parsed.get("sessions", []):
+            result.setdefault("cause", None)
+            result.setdefault("error", None)
+        return parsed
+
+    return mock.patch.object(_cluster, "_parse", parse_and_add)
 
 
 def read_request(stream: BinaryIO) -> bytes:

@@ -21,7 +21,7 @@ from contextlib import closing
 from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, wait_until
-from faults import CUT, LIMIT, NEW_ERROR, QUEUED, FaultyProxy, after_responses
+from faults import CUT, LIMIT, NEW_ERROR, QUEUED, FaultyProxy, after_responses, with_null_fields
 
 from lockring import Client, Closed, LockLost, LockTimeout, NotServed, Refused, Unavailable
 from lockring._background import call_soon, run
@@ -113,7 +113,8 @@ class ClientTest(unittest.TestCase):
 
     def test_lease_is_renewed_until_its_session_is_ended(self) -> None:
         lock = self.client.lock("renewed", ttl=3).acquire()
-        time.sleep(4)
+        with with_null_fields():
+            time.sleep(4)
         self.assertTrue(lock.is_valid())
         session = self.client.holders("renewed")[0]["session"]
         call("DELETE", f"/v1/sessions/{session}?reason=test")

@@ -172,7 +172,7 @@ class Renewer:
         results = {result["session"]: result for result in response.body["sessions"]}
         failed = []
         for session in sessions:
-            if "error" in results[session.id]:
+            if results[session.id].get("error"):
                 failed.append(session)
             else:
                 session.apply(response.sent, results[session.id])

@@ -222,7 +222,7 @@ class Session:
         """
         if not self.is_live_or_mark_lost():
             return
-        if "cause" in result:
+        if result.get("cause"):
             self.cause = result["cause"]
             return self.lose(f"the session ended: {result['cause']}")
         if any(fence in self.fences.values() for fence in result.get("missing", [])):
