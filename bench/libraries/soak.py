@@ -188,7 +188,9 @@ class Soak:
             assert time.monotonic() < at + 60, f"{load} has made no progress for a minute"
         for name, process in self.deployment.processes.items():
             assert process.poll() is None, f"{name} has exited unexpectedly"
-            values = {MEMORY: process.memory_info().rss / 2**20, DESCRIPTORS: process.num_fds()}
+            # `shared` is mostly the program's code, which the kernel evicts and loads at any time.
+            memory = process.memory_info()
+            values = {MEMORY: (memory.rss - memory.shared) / 2**20, DESCRIPTORS: process.num_fds()}
             with suppress(FileNotFoundError):  # A node can delete a file at any time.
                 if files := list((self.deployment.folder / name).rglob("*")):
                     values[DISK] = sum(file.stat().st_blocks for file in files) / 2048
