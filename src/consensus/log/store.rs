@@ -125,10 +125,10 @@ fn encoded_size(entry: &LogEntry) -> usize {
 }
 
 /// The approximate memory usage of an entry, which holds both its encoding and the decoded
-/// commands.
+/// commands. On the leader, the vector of a single command has spare capacity for three more.
 fn memory_size(entry: &LogEntry) -> usize {
     let commands = match &entry.payload {
-        EntryPayload::Normal(proposal) => proposal.entry().commands.len(),
+        EntryPayload::Normal(proposal) => proposal.entry().commands.capacity(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     };
     encoded_size(entry) + commands * size_of::<Command>()
@@ -534,5 +534,27 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, up_to: LogId) -> io::Result<()> {
         self.purge_up_to(up_to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockring_core::{ClusterTime, Entry};
+
+    use super::*;
+    use crate::consensus::raft::EncodedEntry;
+
+    #[test]
+    fn cache_counts_the_spare_capacity_of_entries() {
+        let mut cache = EntryCache::default();
+        for index in 0..3 {
+            let id = LogId::new_term_index(1, index);
+            let entry = EncodedEntry::new(Entry {
+                commands: Vec::with_capacity(RECENT_BYTES_MAX / size_of::<Command>()),
+                ..Entry::tick(1, ClusterTime(0), 0)
+            });
+            cache.push(LogEntry::new(id, EntryPayload::Normal(entry)));
+        }
+        assert_eq!(cache.entries.len(), 1);
     }
 }
