@@ -389,24 +389,22 @@ impl Lease {
                 clause: " shortly before its maximum hold time",
                 detail: "A holder stops ahead of that limit, but its work may also have been done.",
             },
+            Cause::Expired | Cause::GaveUp | Cause::Died if revocation.is_some() => RootCause {
+                clause: if is_revoked_while_alive {
+                    " after a revocation"
+                } else {
+                    " after a gap in renewals and a revocation"
+                },
+                detail: "A Redis client cannot extend a revoked lock. Any other kind of holder had \
+                         either stopped because of the revocation or stopped renewing for another \
+                         reason.",
+            },
             // The holder has not renewed since the grant, so nothing points to late responses.
             Cause::GaveUp if !is_overdue && self.times.renewed <= self.times.since => return None,
             Cause::GaveUp if !is_overdue => RootCause {
                 clause: ", although its renewals reached the cluster",
                 detail: "The responses must have arrived too late, unless the holder had lost \
                          another lock. Check for slow disks on the nodes and for network problems.",
-            },
-            Cause::Expired if is_revoked_while_alive => RootCause {
-                clause: " after a revocation",
-                detail: "A Redis client cannot extend a revoked lock. Any other kind of holder had \
-                         either stopped because of the revocation or stopped renewing for another \
-                         reason.",
-            },
-            Cause::Expired if revocation.is_some() => RootCause {
-                clause: " after a gap in renewals and a revocation",
-                detail: "The holder had probably stopped renewing before the revocation. However, \
-                         a Redis client may have been about to extend the lock, which a revocation \
-                         prevents.",
             },
             // The TTL is so short that a stall too brief to be recorded as an outage can make the
             // holder miss two renewals.

@@ -266,6 +266,8 @@ fn first_sentence_names_the_root_cause() {
     // The holder may be dead, or a Redis client that extends its lock late.
     let revoked_late = first(held().work(6).revoke().work(4));
     assert_has(&revoked_late, &["after a gap in renewals and a revocation"]);
+    let abandoned = first(held().work(6).revoke().give_up());
+    assert_has(&abandoned, &["after a gap in renewals and a revocation"]);
     let released = first(held().work(8).revoke().close(1));
     assert_has(&released, &["after a revocation"]);
     assert_has(&first(Log::held(Some(3_100)).close(1)), &["maximum hold"]);
