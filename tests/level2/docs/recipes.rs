@@ -104,14 +104,15 @@ until lockring locks show reboot/web --json | jq -e '.queue[0]'; do sleep 0.1; d
     let next_host = "lockring release reboot/web --owner other
 lockring exec reboot/web --wait 0 -- true";
     let revoked = r#"lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry
-lockring revoke reboot/web --within 1h --reason 'too slow'"#;
+lockring revoke reboot/web --within 1s --reason 'too slow'"#;
+    let until_it_succeeds = format!("until (\n{}); do sleep 0.1; done", after_boot.1);
 
     let blocks = [
         ("sh", still_waiting),
         after_boot,
         ("sh", next_host),
         ("sh", revoked),
-        after_boot,
+        ("sh", &until_it_succeeds),
         ("sh", "lockring acquire reboot/web --owner last"),
     ];
     let directory = tempfile::tempdir().unwrap();
