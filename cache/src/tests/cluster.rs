@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,9 +37,9 @@ const SESSION: &str = "0123456789abcdef0123456789abcdef";
 /// So long that no session is ever renewed.
 const TTL: Duration = Duration::from_secs(86_400);
 
-static REAL_TIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
-
 thread_local! {
+    /// Runs the stand-in and the ring clients of this thread's nodes.
+    static REAL_TIME: RefCell<Option<Runtime>> = RefCell::default();
     /// The nodes of this thread's test, by address.
     static NODES: RefCell<HashMap<String, Arc<Node>>> = RefCell::default();
 }
@@ -47,9 +47,16 @@ thread_local! {
 /// Starts the nodes `a` and `b`, which serve the lower and the upper half of the slots. Their
 /// addresses are their names. `classes` are the size classes of their pools.
 pub(super) async fn start(classes: [(usize, usize); 3]) {
+    let runtime = Runtime::new().unwrap();
+    let real_time = runtime.handle().clone();
+    if let Some(of_earlier_nodes) = REAL_TIME.replace(Some(runtime)) {
+        of_earlier_nodes.shutdown_background();
+    }
+
     for name in ["a", "b"] {
+        let real_time = real_time.clone();
         // Virtual time stands still while a blocking task runs.
-        let node = spawn_blocking(move || REAL_TIME.block_on(join(name, classes)));
+        let node = spawn_blocking(move || real_time.block_on(join(name, classes)));
         let node = node.await.unwrap();
         NODES.with_borrow_mut(|nodes| nodes.insert(name.to_owned(), node));
     }

@@ -327,11 +327,12 @@ async fn pipeline_of_transactions_does_not_keep_the_overdraft() {
     tokio::try_join!(reader, writer).unwrap();
 }
 
-/// `SEEDS` sets the number of mixes.
+/// `SEED` sets the first seed, and `SEEDS` the number of mixes.
 #[test]
 fn healthy_clients_are_neither_starved_nor_disconnected() {
-    let seeds = std::env::var("SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
+    let first = number("SEED", 0);
+    for seed in first..first + number("SEEDS", 6) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(compete(seed));
