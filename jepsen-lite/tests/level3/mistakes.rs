@@ -20,11 +20,10 @@ async fn all_mistakes_of_a_service_are_found_if_they_lose_an_update() {
             database.protect().await;
         }
 
-        // This mistake can take many pauses. The run ends when it is found.
-        let time = match mistake {
-            "enters-late" => "5m",
-            _ => "40s",
-        };
+        // The mistake `repeats` only shows if a holder is paused between two certain steps. The
+        // others can take many faults, and the run ends when they are found.
+        let must_show = !matches!(mistake, "none" | "repeats");
+        let time = if must_show { "5m" } else { "40s" };
         let mut tool = database.tool();
         tool.args(CHECK_DATA)
             .args(["--ttl", "2s", "--time", time, "--"])
@@ -43,8 +42,9 @@ async fn all_mistakes_of_a_service_are_found_if_they_lose_an_update() {
             .query(INVARIANT, &[])
             .await
             .unwrap();
-        // The mistake `repeats` only shows if a holder is paused between two certain steps.
-        assert!(mistake == "repeats" || lost.is_empty() == (mistake == "none"));
+        if mistake != "repeats" {
+            assert_eq!(!lost.is_empty(), must_show, "{mistake}: {output:?}");
+        }
         if lost.is_empty() {
             exits_with(&output, 0, "no violation found")
         } else {
