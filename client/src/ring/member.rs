@@ -286,7 +286,7 @@ impl MembershipBuilder {
             ring: settings.ring.clone(),
             member: settings.member.clone(),
             gates: Arc::new(SlotGates::new()),
-            session: ArcSwapOption::empty(),
+            session: ArcSwapOption::new(Some(session.clone())),
             state: watch::Sender::new(MembershipState::Joined),
             left: OnceLock::new(),
             drain_requested: watch::Sender::new(false),

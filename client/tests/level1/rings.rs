@@ -138,6 +138,25 @@ async fn member_without_slots_leaves_if_an_operator_drains_it() {
     assert_eq!(states.last(), Some(&MembershipState::Left));
 }
 
+/// Regression test: the state was `Lost` until the member's task had run for the first time.
+#[tokio::test]
+async fn state_is_joined_immediately_after_the_join() {
+    let fake = Fake::start(|request| match &*request.line {
+        // The long TTL keeps the session from expiring on a loaded host.
+        "POST /v1/sessions" => Act::ok(
+            r#"{"session":"00000000000000000000000000000007","ttl_ms":3600000,
+                "expires_in_ms":3600000}"#,
+        ),
+        _ => sole_member(request),
+    })
+    .await;
+    let client = Client::new([&*fake.url]).unwrap();
+    let ring = client.follow_ring("r").await.unwrap();
+    let member = ring.member("m").ttl(Duration::from_secs(3_600));
+    let member = member.join(()).await.unwrap();
+    assert_eq!(member.state(), MembershipState::Joined);
+}
+
 #[tokio::test]
 async fn state_stream_starts_with_the_current_state_and_ends_after_a_drop() {
     let fake = Fake::start(sole_member).await;

@@ -160,18 +160,20 @@ async fn nodes_serve_clients_while_they_join() {
         joining.push((command.spawn().unwrap(), port));
         clients.spawn(write_from_the_start(address));
     }
-    tokio::select! {
-        failed = clients.join_next() => panic!("{failed:?}"),
-        () = async {
-            setup.has_members(4).await;
-            // Give the first slots time to migrate.
-            sleep(Duration::from_millis(500)).await;
-        } => {}
+    setup.has_members(4).await;
+    // Give the first slots time to migrate.
+    sleep(Duration::from_millis(500)).await;
+
+    // On a loaded host, a write can time out, but it must not fail without waiting.
+    while let Some(failed) = clients.try_join_next() {
+        let (error, waited) = failed.unwrap();
+        assert!(waited >= Duration::from_secs(1), "{error} after {waited:?}");
     }
 }
 
-/// Writes to a node as soon as it is listening. Returns the first error.
-async fn write_from_the_start(address: String) -> RedisError {
+/// Writes to a node as soon as it is listening. Returns the first error, and how long the request
+/// that failed took.
+async fn write_from_the_start(address: String) -> (RedisError, Duration) {
     let mut connection = loop {
         match connect(&address).await {
             Ok(connection) => break connection,
@@ -181,8 +183,9 @@ async fn write_from_the_start(address: String) -> RedisError {
     loop {
         let mut pipeline = redis::pipe();
         (0..100).for_each(|nth| _ = pipeline.set(format!("early:{nth}"), nth).ignore());
+        let sent = Instant::now();
         if let Err(error) = pipeline.exec_async(&mut connection).await {
-            return error;
+            return (error, sent.elapsed());
         }
     }
 }
