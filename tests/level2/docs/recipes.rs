@@ -93,30 +93,34 @@ async fn host_reboots_and_editor_takes_over() {
     assert_eq!(locks.lines().count(), 1, "{output}");
 }
 
-#[tokio::test]
-async fn host_that_was_waiting_or_was_revoked_does_not_block_reboots() {
+/// Runs the script that a host runs after a boot, between two other scripts.
+async fn boot_between(before: &str, after: &str) {
     let cluster = one_node().await;
     let page = include_str!("../../../docs/guides/reclaiming.md");
     let after_boot = snippets::blocks(page).nth(1).unwrap();
+    let blocks = [("sh", before), after_boot, ("sh", after)];
+    let directory = tempfile::tempdir().unwrap();
+    snippets::run(blocks.into_iter(), directory.path(), &cluster.endpoints());
+}
+
+#[tokio::test]
+async fn host_that_was_waiting_does_not_block_reboots() {
     let still_waiting = r#"lockring acquire reboot/web --owner other --reclaim --no-expiry
 lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry --wait 1m &
 until lockring locks show reboot/web --json | jq -e '.queue[0]'; do sleep 0.1; done"#;
     let next_host = "lockring release reboot/web --owner other
 lockring exec reboot/web --wait 0 -- true";
-    let revoked = r#"lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry
-lockring revoke reboot/web --within 1s --reason 'too slow'"#;
-    let until_it_succeeds = format!("until (\n{}); do sleep 0.1; done", after_boot.1);
+    boot_between(still_waiting, next_host).await;
+}
 
-    let blocks = [
-        ("sh", still_waiting),
-        after_boot,
-        ("sh", next_host),
-        ("sh", revoked),
-        ("sh", &until_it_succeeds),
-        ("sh", "lockring acquire reboot/web --owner last"),
-    ];
-    let directory = tempfile::tempdir().unwrap();
-    snippets::run(blocks.into_iter(), directory.path(), &cluster.endpoints());
+#[tokio::test]
+async fn late_requests_do_not_free_the_lock_during_the_next_reboot() {
+    let record_requests = r#"lockring() { echo "${*@Q}" >> sent; command lockring "$@"; }"#;
+    let send_them_again = r#"unset -f lockring
+lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry
+while read -r arguments; do eval "lockring $arguments" || true; done < sent
+lockring locks show reboot/web --json | jq -e '.holders[0]'"#;
+    boot_between(record_requests, send_them_again).await;
 }
 
 #[tokio::test]
