@@ -271,7 +271,8 @@ pub(crate) async fn contend(
         nodes.cluster.wait_ready(leader).await.unwrap();
         let after = contest.holds.lock().len();
         sleep(Duration::from_secs(3)).await;
-        contest.next_holds(|_| true, after).await;
+        // Wait for the uncontended locks, so that no gap between their holds spans two kills.
+        contest.next_holds(Hold::is_alone, after).await;
     }
     let mut holds = contest.holds.lock().clone();
     assert_eq!(overlap(&mut holds), None);
