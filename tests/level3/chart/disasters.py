@@ -80,7 +80,7 @@ def survivor_without_a_log():
 
     volumes = field("pvc", "..uid")
     said = admin("admin recover 2", check=False)
-    assert "the Raft log is missing" in said and "No volume was erased" in said, said
+    assert "Acknowledged writes may be lost" in said and "No volume was erased" in said, said
     assert field("pvc", "..uid") == volumes
 
     admin("admin recover 2 --incomplete")
