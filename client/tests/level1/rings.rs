@@ -141,19 +141,10 @@ async fn member_without_slots_leaves_if_an_operator_drains_it() {
 /// Regression test: the state was `Lost` until the member's task had run for the first time.
 #[tokio::test]
 async fn state_is_joined_immediately_after_the_join() {
-    let fake = Fake::start(|request| match &*request.line {
-        // The long TTL keeps the session from expiring on a loaded host.
-        "POST /v1/sessions" => Act::ok(
-            r#"{"session":"00000000000000000000000000000007","ttl_ms":3600000,
-                "expires_in_ms":3600000}"#,
-        ),
-        _ => sole_member(request),
-    })
-    .await;
+    let fake = Fake::start(sole_member_with_long_ttl).await;
     let client = Client::new([&*fake.url]).unwrap();
     let ring = client.follow_ring("r").await.unwrap();
-    let member = ring.member("m").ttl(Duration::from_secs(3_600));
-    let member = member.join(()).await.unwrap();
+    let member = ring.member("m").join(()).await.unwrap();
     assert_eq!(member.state(), MembershipState::Joined);
 }
 
@@ -210,14 +201,7 @@ async fn upgraded_connection_is_closed_when_its_slot_is_lost() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, split};
     use tokio::net::{TcpListener, TcpStream};
 
-    let fake = Fake::start(|request| match &*request.line {
-        "POST /v1/sessions" => Act::ok(
-            r#"{"session":"00000000000000000000000000000007","ttl_ms":600000,
-                "expires_in_ms":600000}"#,
-        ),
-        _ => sole_member(request),
-    })
-    .await;
+    let fake = Fake::start(sole_member_with_long_ttl).await;
     let client = Client::new([&*fake.url]).unwrap();
     let ring = client.follow_ring("r").await.unwrap();
     let member = Arc::new(ring.member("m").join(()).await.unwrap());
@@ -322,6 +306,17 @@ fn sole_member(request: &crate::fake::Request) -> Act {
         "PUT /v1/rings/r/members/m" => Act::ok(r#"{"epoch":2}"#),
         line if line.starts_with("GET /v1/rings/r/watch") => stream(&ring(2, &["m"])),
         _ => healthy(request),
+    }
+}
+
+/// Like [`sole_member`], but the session does not expire on a loaded host.
+fn sole_member_with_long_ttl(request: &crate::fake::Request) -> Act {
+    match &*request.line {
+        "POST /v1/sessions" => Act::ok(
+            r#"{"session":"00000000000000000000000000000007","ttl_ms":600000,
+                "expires_in_ms":600000}"#,
+        ),
+        _ => sole_member(request),
     }
 }
 
