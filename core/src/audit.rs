@@ -208,7 +208,7 @@ fn audit_modes(machine: &Machine, lock: &Lock) -> Result<(), String> {
         .iter()
         .map(|lease| match lease.mode() {
             Mode::Permits { permits: count, of } => Some((u64::from(count), of)),
-            Mode::Exclusive | Mode::Shared => None,
+            Mode::Exclusive | Mode::Shared | Mode::Other => None,
         })
         .collect();
     let within = counts.is_some_and(|counts| {

@@ -4,7 +4,7 @@ use alloc::format;
 use core::fmt;
 
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{Error, MapAccess, Visitor};
+use serde::de::{Error, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::PERMITS_MAX;
@@ -33,6 +33,9 @@ pub enum Mode {
         /// most [`PERMITS_MAX`].
         of: u32,
     },
+    /// A mode that this version does not know, in a response of a newer server. No lock can be
+    /// requested in this mode.
+    Other,
 }
 
 impl Mode {
@@ -43,7 +46,24 @@ impl Mode {
         match self {
             Self::Exclusive | Self::Shared => true,
             Self::Permits { permits, of } => 1 <= permits && permits <= of && of <= PERMITS_MAX,
+            Self::Other => false,
         }
+    }
+
+    /// Deserializes a mode in a response. In JSON, an unknown mode becomes [`Self::Other`].
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    #[doc(hidden)]
+    pub fn deserialize_any<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        if !from.is_human_readable() {
+            return Self::deserialize(from);
+        }
+        Ok(match AnyMode::deserialize(from)? {
+            AnyMode::Known(mode) => mode,
+            AnyMode::Permits { permits, of } => Self::Permits { permits, of },
+            AnyMode::Unknown(IgnoredAny) => Self::Other,
+        })
     }
 }
 
@@ -53,6 +73,7 @@ impl fmt::Display for Mode {
             Self::Exclusive => f.write_str("exclusive"),
             Self::Shared => f.write_str("shared"),
             Self::Permits { permits, of } => write!(f, "{permits} of {of} permits"),
+            Self::Other => f.write_str("other"),
         }
     }
 }
@@ -66,7 +87,25 @@ impl fmt::Display for Mode {
 enum BinaryMode {
     Exclusive,
     Shared,
-    Permits { permits: u32, of: u32 },
+    Permits {
+        permits: u32,
+        of: u32,
+    },
+    #[serde(skip)]
+    Other,
+}
+
+/// A mode in a response of a server of any version.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum AnyMode {
+    Known(Mode),
+    /// Permits with fields or limits that this version does not know.
+    Permits {
+        permits: u32,
+        of: u32,
+    },
+    Unknown(IgnoredAny),
 }
 
 /// The representation of [`Mode::Permits`] in JSON.
@@ -83,7 +122,7 @@ impl Serialize for Mode {
             return BinaryMode::serialize(self, to);
         }
         match *self {
-            Self::Exclusive | Self::Shared => to.collect_str(self),
+            Self::Exclusive | Self::Shared | Self::Other => to.collect_str(self),
             Self::Permits { permits, of } => JsonPermits { permits, of }.serialize(to),
         }
     }

@@ -137,6 +137,7 @@ pub struct LeaseRow {
     /// Lock name.
     pub lock: LockName,
     /// Mode of the lease.
+    #[serde(deserialize_with = "Mode::deserialize_any")]
     pub mode: Mode,
     /// Index of the lease's permit, starting at 0. Only set if the lease holds exactly one permit
     /// of a semaphore.
@@ -425,6 +426,9 @@ pub enum DelayCause {
     OncePer,
     Broken,
     ManyGrants,
+    /// A value that this version of the client does not recognize. Servers never send it.
+    #[serde(other)]
+    Other,
 }
 
 impl fmt::Display for DelayCause {
@@ -434,6 +438,7 @@ impl fmt::Display for DelayCause {
             Self::OncePer => "its job has already run in the current period",
             Self::Broken => "an operator broke it, but a lock delay may still be in effect",
             Self::ManyGrants => "it is still being granted to a large number of waiters",
+            Self::Other => "this client does not know the cause",
         })
     }
 }

@@ -131,6 +131,7 @@ pub struct WaitRow {
     /// Lock name.
     pub lock: LockName,
     /// Requested mode.
+    #[serde(deserialize_with = "Mode::deserialize_any")]
     pub mode: Mode,
     /// Number of requests ahead of this session in the queue.
     pub position: u32,

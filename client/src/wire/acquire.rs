@@ -86,6 +86,7 @@ pub struct Granted {
     /// session that was opened for this lease.
     pub session: SessionId,
     /// Mode of the lease.
+    #[serde(deserialize_with = "Mode::deserialize_any")]
     pub mode: Mode,
     /// Index of the lease's permit, which you can use to select an item from a pool. Only set if
     /// the lease holds exactly one permit of a semaphore. The cluster assigns the lowest index,

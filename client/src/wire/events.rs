@@ -290,6 +290,7 @@ pub enum SessionEvent {
         /// Lock name.
         lock: LockName,
         /// Mode of the lease.
+        #[serde(deserialize_with = "Mode::deserialize_any")]
         mode: Mode,
         /// Index of the lease's permit, starting at 0. Only set if the lease holds exactly one
         /// permit of a semaphore.
@@ -303,6 +304,7 @@ pub enum SessionEvent {
         /// Lock name.
         lock: LockName,
         /// Mode of the lease.
+        #[serde(deserialize_with = "Mode::deserialize_any")]
         mode: Mode,
         /// Index of the lease's permit, starting at 0. Only set if the lease holds exactly one
         /// permit of a semaphore.

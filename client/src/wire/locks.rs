@@ -92,6 +92,7 @@ pub struct Holder {
     /// Owner label that the client set for the session.
     pub owner: Owner,
     /// Mode of the lease.
+    #[serde(deserialize_with = "Mode::deserialize_any")]
     pub mode: Mode,
     /// Index of the lease's permit, starting at 0. Only set if the lease holds exactly one permit
     /// of a semaphore.
@@ -126,6 +127,7 @@ pub struct Waiter {
     /// Owner label that the client set for the session.
     pub owner: Owner,
     /// Requested mode.
+    #[serde(deserialize_with = "Mode::deserialize_any")]
     pub mode: Mode,
     /// ID of the queue entry.
     pub ticket: u64,

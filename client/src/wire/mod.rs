@@ -4,7 +4,8 @@
 //! Request types reject unknown fields, so that a typo is reported. For example, if a misspelled
 //! `wait_ms` were ignored, the request would fail instead of waiting for the lock. Response types
 //! accept unknown fields, so that old clients work with new servers. For the same reason, unknown
-//! error codes, states, event kinds and causes of a lost lease are deserialized as `Other`.
+//! error codes, states, modes, event kinds and causes of a delay or of a lost lease are
+//! deserialized as `Other`.
 //!
 //! Any release can add fields to these structs and to the variants of these enums. Build parameters
 //! with `..Default::default()`, so that your code keeps compiling. Responses are
@@ -126,5 +127,36 @@ mod tests {
         assert_eq!(read::<LockState>(), LockState::Other);
         assert_eq!(read::<MemberState>(), MemberState::Other);
         assert_eq!(read::<NodeRole>(), NodeRole::Other);
+        assert_eq!(read::<DelayCause>(), DelayCause::Other);
+    }
+
+    #[test]
+    fn unknown_mode_is_accepted_in_responses_and_rejected_in_requests() {
+        let permits = Mode::Permits { permits: 1, of: 2 };
+        for (mode, expected) in [
+            (json!("since_version_9"), Mode::Other),
+            (json!({"since_version_9": [1]}), Mode::Other),
+            (
+                json!({"permits": 1, "of": 2, "since_version_9": 3}),
+                permits,
+            ),
+        ] {
+            // The fields of all of these responses together.
+            let response = json!({
+                "mode": mode, "lock": "a", "session": SessionId::from_bits(1), "owner": "",
+                "fence": 1, "held_ms": 0, "ticket": 0, "waited_ms": 0, "ends_in_ms": 0,
+                "position": 0, "replayed": false, "event": "lost", "cause": "expired",
+            });
+            macro_rules! mode_of {
+                ($($type:ty),*) => { [$(from_value::<$type>(response.clone()).unwrap().mode),*] };
+            }
+            let modes = mode_of!(Granted, GrantedLease, Holder, LeaseRow, Waiter, WaitRow);
+            assert_eq!(modes, [expected; 6]);
+            // An unreadable event would be ignored, and the holder would go on using its lock.
+            let event = from_value(response).unwrap();
+            assert!(matches!(event, SessionEvent::Lost { mode, .. } if mode == expected));
+
+            from_value::<Acquire>(json!({"mode": mode})).unwrap_err();
+        }
     }
 }

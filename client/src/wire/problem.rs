@@ -168,6 +168,7 @@ mod tests {
         for field in ["code", "certainty", "mode", "cause"] {
             body[field] = "since_version_9".into();
         }
+        body["delay_cause"] = "since_version_9".into();
         body["holders"] = serde_json::json!([{"mode": "since_version_9"}]);
         for (status, retry) in [
             (409, Retry::Never),
@@ -181,6 +182,7 @@ mod tests {
             assert_eq!(problem.retry(), retry, "{status}");
             assert_eq!((problem.mode, problem.cause), (None, None));
             assert_eq!(problem.holders, None);
+            assert_eq!(problem.delay_cause, Some(DelayCause::Other));
         }
     }
 }

@@ -86,6 +86,7 @@ pub struct GrantedLease {
     /// Lock name.
     pub lock: LockName,
     /// Mode of the lease.
+    #[serde(deserialize_with = "Mode::deserialize_any")]
     pub mode: Mode,
     /// Index of the lease's permit. Only set if the lease holds exactly one permit of a semaphore.
     #[serde(default, skip_serializing_if = "Option::is_none")]

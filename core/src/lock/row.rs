@@ -137,7 +137,7 @@ impl Lock {
                     used: permits,
                     total: of,
                 }),
-                Mode::Exclusive | Mode::Shared => None,
+                Mode::Exclusive | Mode::Shared | Mode::Other => None,
             },
             Self::Full(full) => full.tally.permits(),
         }
@@ -163,7 +163,7 @@ impl Lock {
             return true;
         };
         let fits = match mode {
-            Mode::Exclusive => false,
+            Mode::Exclusive | Mode::Other => false,
             Mode::Shared => first.mode() == Mode::Shared,
             Mode::Permits { permits, of } => self.permits().is_some_and(|held| {
                 let used = held.used.saturating_add(permits);

@@ -120,7 +120,7 @@ fn fits_large_semaphore(
 /// Whether a lease in this mode and with this index may coexist with `holders`.
 fn is_compatible(mode: Mode, index: Option<PermitIndex>, holders: &[Lease]) -> bool {
     match mode {
-        Mode::Exclusive => holders.is_empty(),
+        Mode::Exclusive | Mode::Other => holders.is_empty(),
         // The existing holders are compatible with each other, because each has passed this check
         // or the audit of a snapshot. If one holder is shared, all holders are, so checking one is
         // sufficient.

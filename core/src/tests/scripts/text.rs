@@ -193,6 +193,7 @@ fn mode_word(mode: Mode) -> String {
     match mode {
         Mode::Exclusive => "exclusive".to_string(),
         Mode::Shared => "shared".to_string(),
+        Mode::Other => unreachable!("no lease has this mode"),
         Mode::Permits { permits: count, of } => format!("{count}/{of}"),
     }
 }
