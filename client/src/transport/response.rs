@@ -5,7 +5,8 @@ use std::io;
 /// Maximum length of the status line and the headers together.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 64;
-/// Maximum length of a fully buffered body. The API's largest responses are much smaller.
+/// Maximum length of a fully buffered body, which is twice that of the largest batch response.
+/// A body that is read as a stream, such as a backup, has no limit.
 const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Buffer capacity that a connection keeps for the next response.
 const IDLE_BYTES_MAX: usize = 256 * 1024;
@@ -52,10 +53,19 @@ impl ClusterId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Length {
     /// The response has a `Content-Length` header. The value is the number of bytes left to read.
-    Known(usize),
-    Chunked,
+    Known(u64),
+    Chunked(Chunk),
     /// The body ends when the server closes the connection.
     Close,
+}
+
+/// The position within a chunked body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Chunk {
+    /// The line with the size of a chunk comes next.
+    Size,
+    /// This many bytes of a chunk's data come next, and then a CRLF.
+    Data(u64),
 }
 
 /// The parts of the status line and headers that the client uses.
@@ -139,13 +149,11 @@ impl ResponseReader {
             .expect("the head is read before the body");
         let ended = match &mut head.length {
             Length::Known(missing) => {
-                let part = self.buffer.len().min(*missing);
-                body.extend_from_slice(&self.buffer[..part]);
-                self.buffer.drain(..part);
-                *missing -= part;
+                let moved = append_at_most(missing, &self.buffer, body);
+                self.buffer.drain(..moved);
                 *missing == 0
             }
-            Length::Chunked => read_chunks(&mut self.buffer, body)?,
+            Length::Chunked(chunk) => read_chunks(chunk, &mut self.buffer, body)?,
             Length::Close => {
                 body.append(&mut self.buffer);
                 self.closed
@@ -162,7 +170,11 @@ impl ResponseReader {
         let mut body = std::mem::take(&mut self.body);
         let ended = self.read_body(&mut body);
         self.body = body;
-        if self.body.len() > BODY_BYTES_MAX {
+        let missing = match self.head.as_ref().map(|head| head.length) {
+            Some(Length::Known(bytes) | Length::Chunked(Chunk::Data(bytes))) => bytes,
+            _ => 0,
+        };
+        if missing.saturating_add(self.body.len() as u64) > BODY_BYTES_MAX as u64 {
             return Err(invalid(format!("body longer than {BODY_BYTES_MAX} bytes")));
         }
         ended
@@ -203,17 +215,15 @@ impl Head {
 
         for header in headers {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
-            if is("content-length") && head.length != Length::Chunked {
-                let bytes = parse_decimal(header.value)
-                    .and_then(|bytes| usize::try_from(bytes).ok())
-                    .filter(|bytes| *bytes <= BODY_BYTES_MAX)
-                    .ok_or_else(|| invalid("invalid content-length"))?;
+            if is("content-length") && !matches!(head.length, Length::Chunked(_)) {
+                let bytes =
+                    parse_decimal(header.value).ok_or_else(|| invalid("invalid content-length"))?;
                 head.length = Length::Known(bytes);
             } else if is("transfer-encoding") {
                 if !header.value.eq_ignore_ascii_case(b"chunked") {
                     return Err(invalid("unsupported transfer-encoding"));
                 }
-                head.length = Length::Chunked;
+                head.length = Length::Chunked(Chunk::Size);
             } else if is("connection") {
                 if header.value.eq_ignore_ascii_case(b"close") {
                     head.keep_alive = false;
@@ -248,43 +258,51 @@ fn parse_decimal(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Decodes the complete chunks in `buffer`, and appends their data to `body`. Returns `true` once
-/// the final chunk and the trailers have been read.
+/// Appends at most `missing` bytes of `received` to `body`, and subtracts their number from
+/// `missing`. Returns that number.
+fn append_at_most(missing: &mut u64, received: &[u8], body: &mut Vec<u8>) -> usize {
+    let length = received
+        .len()
+        .min(usize::try_from(*missing).unwrap_or(usize::MAX));
+    body.extend_from_slice(&received[..length]);
+    *missing -= length as u64;
+    length
+}
+
+/// Decodes the chunks in `buffer`, and appends their data to `body`, even if the last chunk is
+/// incomplete. Returns `true` once the final chunk and the trailers have been read.
 ///
 /// A chunk has the form `<size in hex> CRLF <data> CRLF`. The final chunk has size 0, and is
 /// followed by optional trailer lines and an empty line.
-fn read_chunks(buffer: &mut Vec<u8>, body: &mut Vec<u8>) -> io::Result<bool> {
+fn read_chunks(chunk: &mut Chunk, buffer: &mut Vec<u8>, body: &mut Vec<u8>) -> io::Result<bool> {
     let mut consumed = 0;
     let ended = loop {
-        let (size_line_bytes, bytes) = match httparse::parse_chunk_size(&buffer[consumed..]) {
-            Ok(httparse::Status::Complete(lengths)) => lengths,
-            Ok(httparse::Status::Partial) => break false,
-            Err(_) => return Err(invalid("invalid chunk size")),
-        };
-        let start = consumed + size_line_bytes;
-        if bytes == 0 {
-            let Some(end) = trailers_end(buffer, start)? else {
-                break false;
-            };
-            consumed = end;
-            break true;
+        match chunk {
+            Chunk::Size => match httparse::parse_chunk_size(&buffer[consumed..]) {
+                Ok(httparse::Status::Complete((line_bytes, 0))) => {
+                    let end = trailers_end(buffer, consumed + line_bytes)?;
+                    consumed = end.unwrap_or(consumed);
+                    break end.is_some();
+                }
+                Ok(httparse::Status::Complete((line_bytes, bytes))) => {
+                    consumed += line_bytes;
+                    *chunk = Chunk::Data(bytes);
+                }
+                Ok(httparse::Status::Partial) => break false,
+                Err(_) => return Err(invalid("invalid chunk size")),
+            },
+            Chunk::Data(missing) => {
+                consumed += append_at_most(missing, &buffer[consumed..], body);
+                let Some(line_break) = buffer.get(consumed..consumed + CRLF.len()) else {
+                    break false;
+                };
+                if line_break != CRLF {
+                    return Err(invalid("chunk longer than its declared size"));
+                }
+                consumed += CRLF.len();
+                *chunk = Chunk::Size;
+            }
         }
-
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        if bytes > BODY_BYTES_MAX {
-            return Err(invalid(format!("chunk of {bytes} bytes is too long")));
-        }
-
-        // Wait until both the chunk's data and the CRLF after it have arrived.
-        let Some(line_break) = buffer.get(start + bytes..start + bytes + CRLF.len()) else {
-            break false;
-        };
-        if line_break != CRLF {
-            return Err(invalid("chunk longer than its declared size"));
-        }
-
-        body.extend_from_slice(&buffer[start..start + bytes]);
-        consumed = start + bytes + CRLF.len();
     };
 
     buffer.drain(..consumed);
@@ -361,6 +379,23 @@ mod tests {
                 );
                 assert_eq!(reader.keeps_alive(), keeps_alive);
             }
+        }
+    }
+
+    #[test]
+    fn stream_can_be_longer_than_a_buffered_body() {
+        let length = 1_u64 << 40;
+        let known = format!("Content-Length: {length}\r\n\r\n");
+        let chunked = format!("Transfer-Encoding: chunked\r\n\r\n{length:x}\r\n");
+        for framing in [known, chunked] {
+            let mut reader = ResponseReader {
+                buffer: format!("HTTP/1.1 200 OK\r\n{framing}the beginning").into(),
+                ..ResponseReader::default()
+            };
+            let mut body = Vec::new();
+            assert!(reader.read_head().unwrap());
+            assert!(!reader.read_body(&mut body).unwrap());
+            assert_eq!(body, b"the beginning");
         }
     }
 

@@ -5,9 +5,9 @@
 
 use std::io;
 
-/// Maximum size of an event. Most events are a few hundred bytes, but a ring's table can be one or
-/// two megabytes.
-const EVENT_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Maximum size of an event. Most events are a few hundred bytes, but a ring's table can have about
+/// 16 MiB if its members have the longest names and every slot is migrating.
+const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServerEvent {
@@ -21,6 +21,9 @@ pub(crate) struct ServerEvent {
 pub(crate) struct Parser {
     /// Received bytes that have not been parsed yet.
     bytes: Vec<u8>,
+    /// How many bytes of the next line are known to contain no line break. Without this, a long
+    /// line would be searched again for each fragment.
+    searched: usize,
     /// The event that is currently being parsed.
     event: ServerEvent,
     /// Whether the current event has a `data` field, even an empty one. Events without one are
@@ -50,9 +53,13 @@ impl Parser {
         let mut consumed = 0;
         let mut event = None;
         while event.is_none() {
-            let Some((length, next_line)) = first_line(&self.bytes[consumed..]) else {
+            let Some((length, next_line)) = first_line(&self.bytes[consumed..], self.searched)
+            else {
+                // The last byte can be a CR.
+                self.searched = (self.bytes.len() - consumed).saturating_sub(1);
                 break;
             };
+            self.searched = 0;
             let line =
                 String::from_utf8_lossy(&self.bytes[consumed..consumed + length]).into_owned();
             consumed += next_line;
@@ -108,9 +115,12 @@ impl Parser {
 }
 
 /// Returns the length of the first line and the offset of the next line, or `None` if the first
-/// line is incomplete.
-fn first_line(bytes: &[u8]) -> Option<(usize, usize)> {
-    let end = bytes.iter().position(|b| matches!(b, b'\n' | b'\r'))?;
+/// line is incomplete. The line does not end before the offset `from`.
+fn first_line(bytes: &[u8], from: usize) -> Option<(usize, usize)> {
+    let end = from
+        + bytes[from..]
+            .iter()
+            .position(|b| matches!(b, b'\n' | b'\r'))?;
     match (bytes[end], bytes.get(end + 1)) {
         (b'\r', Some(b'\n')) => Some((end, end + 2)),
         // A trailing CR may be the first half of a CRLF, so wait for the next byte.
@@ -170,6 +180,18 @@ mod tests {
     #[test]
     fn id_without_an_event_is_stored() {
         assert_eq!(read("id: 7\n\n", 2), (vec![], Some("7".to_owned())));
+    }
+
+    #[test]
+    fn largest_table_of_a_ring_is_accepted() {
+        let mut parser = Parser::default();
+        parser.buffer().extend_from_slice(b"data: ");
+        for _ in 0..1024 {
+            parser.buffer().extend_from_slice(&[b'x'; 16 * 1024]);
+            assert_eq!(parser.next().unwrap(), None);
+        }
+        parser.buffer().extend_from_slice(b"\n\n");
+        assert_eq!(parser.next().unwrap().unwrap().data.len(), 16 << 20);
     }
 
     #[test]
