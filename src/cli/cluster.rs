@@ -46,7 +46,6 @@ enum Command {
     /// Exits with code 5 if there is no leader. A cluster without a leader grants no locks.
     Status(CallOptions),
     /// Add a node that was started with an empty data directory
-    #[command(alias = "join")]
     Add(Add),
     Replace(Replace),
     /// Remove a node from the cluster

@@ -25,7 +25,6 @@ pub(super) struct Endpoints {
     /// Comma-separated API addresses of all nodes, or the address of a load balancer
     #[arg(
         long = "endpoints",
-        alias = "servers",
         value_name = "URL,...",
         value_delimiter = ',',
         env = unless_empty("LOCKRING_ENDPOINTS"),
@@ -61,7 +60,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a single attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for slow calls. A new node must first receive a copy of the whole state, and a node must
-/// finish a snapshot before it can send a backup.
+/// measure its state before it can send a backup.
 const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl CallOptions {

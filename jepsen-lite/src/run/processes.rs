@@ -69,7 +69,7 @@ impl Processes {
             let servers: Vec<String> = urls(workers + nth).collect();
             let name = format!("cache-{nth}");
             let mut command = Command::from(isolated_command(&plan.binary));
-            command.args(["cache", "--servers", &servers.join(",")]);
+            command.args(["cache", "--endpoints", &servers.join(",")]);
             command.args(["--ttl", &format!("{}ms", plan.ttl.as_millis())]);
             command.envs(plan.plant.iter().map(|plant| ("LOCKRING_PLANT", plant)));
             let log = plan.out.join(format!("{name}.log"));
