@@ -403,7 +403,7 @@ impl Peers {
     /// Computes the HMAC that proves knowledge of the password. It covers the side, the ring, the
     /// called node and both nonces, so it cannot be replayed on another connection or reflected to
     /// its sender.
-    fn proof(&self, side: &str, called: &Peer, nonces: [&[u8]; 2]) -> [u8; 32] {
+    pub(crate) fn proof(&self, side: &str, called: &Peer, nonces: [&[u8]; 2]) -> [u8; 32] {
         let message = encode(&(side, &self.ring, &called.member, &called.session, nonces));
         Hmac::<Sha256>::new_from_slice(self.password.as_bytes())
             .expect("any key is valid")
@@ -456,7 +456,7 @@ async fn verify_proof(stream: &mut Stream, proof: [u8; 32]) -> io::Result<()> {
     Ok(())
 }
 
-fn codec() -> LengthDelimitedCodec {
+pub(crate) fn codec() -> LengthDelimitedCodec {
     let mut codec = LengthDelimitedCodec::new();
     codec.set_max_frame_length(FRAME_BYTES_MAX);
     codec

@@ -2,4 +2,5 @@
 
 pub(crate) mod cluster;
 mod fairness;
+mod formats;
 mod peer;
