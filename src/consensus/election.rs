@@ -119,7 +119,7 @@ impl ReplicaInner {
         let reply = calls
             .call(wire::PRE_VOTE, wire::encode(&pre_vote), within)
             .await;
-        reply.is_ok_and(|reply| wire::decode(&reply) == Ok(true))
+        reply.is_ok_and(|reply| links.undecodable.decode(voter, wire::PRE_VOTE, &reply) == Ok(true))
     }
 
     /// Handles another node's pre-vote request, and returns whether this node grants it.

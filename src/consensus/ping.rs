@@ -94,7 +94,7 @@ impl ReplicaInner {
             .call(wire::PING, wire::encode(&()), within)
             .await
             .ok()?;
-        wire::decode(&reply).ok()
+        self.links.undecodable.decode(id, wire::PING, &reply).ok()
     }
 
     /// The status that this node reports in response to a ping.

@@ -346,6 +346,9 @@ impl PeerHandler for ReplicaInner {
             // would be as large as that of the largest RPC handler.
             _ => Box::pin(self.dispatch_non_proposal(from, kind, body)).await,
         };
+        if let Err(error @ (RequestError::Decode(_) | RequestError::UnknownKind(_))) = &result {
+            self.links.undecodable.report(from.id, kind, error);
+        }
         result.map_err(|error| error.to_string())
     }
 

@@ -20,6 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::admission::DataLossDetector;
 use super::health::{Health, PeerState};
 use super::pace::CommitInterest;
+use super::undecodable::Undecodable;
 use crate::consensus::log::applier::Raft;
 use crate::consensus::raft::{Member, Membership, check_majority};
 use crate::consensus::status::Role;
@@ -89,6 +90,7 @@ pub(crate) struct Links {
     pub(crate) configured_peers: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) data_loss: DataLossDetector,
     pub(crate) health: Health,
+    pub(crate) undecodable: Undecodable,
     /// For each member whose last log stream could not be opened, the reason.
     pub(crate) stream_failures: Mutex<BTreeMap<NodeId, CallError>>,
     /// The index of the oldest log entry that may still be replicated. A member that needs earlier
@@ -121,6 +123,7 @@ impl Links {
             health: Health::default(),
             stream_failures: Mutex::default(),
             first_sendable: AtomicU64::new(0),
+            undecodable: Undecodable::default(),
             request_handler: OnceLock::new(),
         })
     }
@@ -324,7 +327,17 @@ impl Links {
             .ok_or(CallError::Rejected(Rejection::NotAMember(id)))?;
         let body = wire::encode(request);
         let reply = calls.call_with_permit(kind, body, within, permit).await?;
-        decode_reply(&reply)
+        self.decode_reply(id, kind, &reply)
+    }
+
+    fn decode_reply<T: DeserializeOwned>(
+        &self,
+        id: NodeId,
+        kind: u8,
+        reply: &[u8],
+    ) -> Result<T, CallError> {
+        let decoded = self.undecodable.decode(id, kind, reply);
+        decoded.map_err(|error| CallError::Remote(error.to_string()))
     }
 
     /// Returns this node's record in the latest membership that this node or any reachable member
@@ -392,7 +405,7 @@ impl Links {
                 let reply = control
                     .call(wire::MEMBERSHIP, wire::encode(&()), within)
                     .await?;
-                decode_reply(&reply)
+                self.decode_reply(id, wire::MEMBERSHIP, &reply)
             }
             reply => reply,
         }
@@ -460,10 +473,6 @@ impl Role {
     pub(in crate::consensus) fn leads_majority(&self, links: &Links) -> bool {
         self.has_applied_own_term && links.has_majority()
     }
-}
-
-fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, CallError> {
-    wire::decode(reply).map_err(|error| CallError::Remote(error.to_string()))
 }
 
 /// A member's reply to [`wire::MEMBERSHIP`].

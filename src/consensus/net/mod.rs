@@ -4,6 +4,7 @@
 pub(super) mod health;
 pub(super) mod pace;
 pub(super) mod admission;
+pub(super) mod undecodable;
 pub(super) mod links;
 pub(super) mod validate;
 pub(super) mod snapshot_stream;

@@ -168,7 +168,8 @@ impl Peer {
             .call(kind, body, option.hard_ttl())
             .await
             .map_err(rpc_error)?;
-        let reply: Result<R, String> = wire::decode(&reply).map_err(NetworkError::from_string)?;
+        let decoded = self.links.undecodable.decode(self.target.id, kind, &reply);
+        let reply: Result<R, String> = decoded.map_err(NetworkError::from_string)?;
         reply.map_err(|why| RPCError::Network(NetworkError::from_string(why)))
     }
 
