@@ -10,7 +10,8 @@
 //! After the switch, the older version can neither join the cluster nor read the cluster's data.
 //!
 //! Rules for a new level:
-//! - Only append fields to structs and variants to enums, as [`crate::codec`] describes.
+//! - Only append fields to structs and variants to enums, as [`crate::codec`] describes, and list
+//!   them in [`ADDITIONS`].
 //! - An operation states the level that it needs in [`crate::Rules::level`]. State, outcomes and
 //!   events that only such an operation can produce need no further check.
 //! - Any other code must compare [`crate::Machine::level`] with the new level before it uses a new
@@ -22,11 +23,30 @@
 //! |---|---|
 //! | 0 | None |
 //! | 1 | `fence` in `Break` and `Revoke`; `reclaim` in `Acquire`; `ReleaseByOwner` |
+//! | 2 | The event history stores long rows in pieces |
 
 use crate::planted::{self, Plant};
 
 /// The feature level of this version.
-pub const CURRENT: u8 = 1;
+pub const CURRENT: u8 = 2;
+
+/// The fields and variants that were appended to the types that nodes store or send: the level,
+/// the name of the type, and the name of the addition.
+///
+/// A test fails if an addition is missing here. In the upgrade tests, the simulated first version
+/// rejects these additions as a real one would, which reveals a node that uses them too early.
+pub const ADDITIONS: &[(u8, &str, &str)] = &[
+    (1, "Acquire", "reclaim"),
+    (1, "Break", "fence"),
+    (1, "Grant", "has_replaced"),
+    (1, "LeaseEnd", "Reclaimed"),
+    (1, "Op", "ReleaseByOwner"),
+    (1, "Refusal", "Revoked"),
+    (1, "Refusal", "Superseded"),
+    (1, "Revoke", "fence"),
+    (1, "Session", "is_reclaimable"),
+    (1, "SessionEndCause", "Reclaimed"),
+];
 
 /// Returns the highest feature level that this node supports. This is [`CURRENT`], except in
 /// upgrade tests, which simulate other versions.
@@ -39,4 +59,18 @@ pub fn latest() -> u8 {
     } else {
         CURRENT
     }
+}
+
+/// Whether this node simulates a version that does not know this field or variant of a type.
+#[inline]
+pub(crate) fn is_unknown(of_type: &str, name: &str) -> bool {
+    // serde may have renamed a variant from `GaveUp` to `gave_up`.
+    let matches = |added: &str| {
+        name.replace('_', "")
+            .eq_ignore_ascii_case(&added.replace('_', ""))
+    };
+    planted::is(Plant::FirstLevel)
+        && ADDITIONS
+            .iter()
+            .any(|(_, extended, added)| *extended == of_type && matches(added))
 }

@@ -6,6 +6,7 @@ use serde::de::{DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess
 use serde::{Deserialize, Deserializer};
 
 use super::{Error, ZERO};
+use crate::level;
 
 type Result<T> = core::result::Result<T, Error>;
 
@@ -38,8 +39,17 @@ impl<'de> Decoder<'de> {
     }
 
     #[inline]
-    fn fields<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
+    fn fields<V: Visitor<'de>>(
+        &mut self,
+        of: &str,
+        names: &[&str],
+        visitor: V,
+    ) -> Result<V::Value> {
         let count: u8 = self.primitive()?;
+        let mut written = names.iter().take(count.into());
+        if written.any(|name| level::is_unknown(of, name)) {
+            return Err(Error::UnknownField);
+        }
         let mut fields = Fields(self.elements(count.into()));
         let value = visitor.visit_seq(&mut fields)?;
         if fields.0.left > 0 {
@@ -128,24 +138,28 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     #[inline]
-    fn deserialize_struct<V>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value>
+    fn deserialize_struct<V>(self, name: &str, fields: &[&str], visitor: V) -> Result<V::Value>
     where
         V: Visitor<'de>,
     {
-        self.fields(visitor)
+        self.fields(name, fields, visitor)
     }
 
-    fn deserialize_enum<V>(self, _: &str, variants: &[&str], visitor: V) -> Result<V::Value>
+    fn deserialize_enum<V>(self, of: &str, variants: &[&str], visitor: V) -> Result<V::Value>
     where
         V: Visitor<'de>,
     {
         let index: u32 = self.primitive()?;
         // Check the index here, because `#[serde(other)]` would accept an unknown variant.
-        if index as usize >= variants.len() {
+        let name = variants.get(index as usize);
+        let Some(name) = name.filter(|name| !level::is_unknown(of, name)) else {
             return Err(Error::UnknownVariant);
-        }
-        let decoder = self;
-        visitor.visit_enum(Variant { decoder, index })
+        };
+        visitor.visit_enum(Variant {
+            decoder: self,
+            index,
+            name,
+        })
     }
 }
 
@@ -204,6 +218,7 @@ impl<'de> SeqAccess<'de> for Fields<'_, 'de> {
 struct Variant<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
     index: u32,
+    name: &'a str,
 }
 
 impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
@@ -230,7 +245,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         visitor.visit_seq(self.decoder.elements(length))
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, _: &[&str], visitor: V) -> Result<V::Value> {
-        self.decoder.fields(visitor)
+    fn struct_variant<V: Visitor<'de>>(self, fields: &[&str], visitor: V) -> Result<V::Value> {
+        self.decoder.fields(self.name, fields, visitor)
     }
 }

@@ -159,6 +159,7 @@ impl Applier {
     /// `up_to`.
     fn record_history(&mut self, up_to: u64, events: Events) {
         if let Some(history) = &self.history {
+            history.set_level(self.applied.machine.read().level());
             history.record(self.recorded_revision, up_to, events);
             self.recorded_revision = up_to;
         }

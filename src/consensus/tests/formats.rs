@@ -72,6 +72,7 @@ fn operations() -> [Vec<Op>; level::CURRENT as usize + 1] {
     [
         [acquisitions(), changes(), rings(), keys(), ends()].concat(),
         level_1(),
+        Vec::new(),
     ]
 }
 

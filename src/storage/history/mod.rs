@@ -25,6 +25,7 @@ mod gaps;
 mod query_result;
 mod row;
 mod counts;
+mod table;
 mod store;
 mod worker;
 
@@ -43,9 +44,10 @@ use lockring_core::{Event, LockName};
 use parking_lot::Mutex;
 
 use self::store::{Store, StoreError};
-use self::worker::{EventBatch, Job, Shared, Worker};
+use self::worker::{EventBatch, Job, ROW_EVENTS, Shared, Worker};
 
 pub use self::gaps::Gap;
+pub(crate) use self::worker::copy_all;
 
 /// Limits of the history.
 #[derive(Clone, Copy, Debug)]
@@ -188,6 +190,35 @@ impl History {
             queued.fetch_sub(count, Relaxed);
             self.shared.record_dropped(up_to);
         }
+    }
+
+    /// Like [`Self::record`], but blocks instead of dropping events, and accepts any number of
+    /// them.
+    ///
+    /// # Errors
+    /// Returns an error if the history has failed or is closed.
+    pub fn record_all(&self, after: u64, up_to: u64, events: &[Event]) -> Result<(), HistoryError> {
+        let mut recorded = after;
+        let mut row = Vec::new();
+        for revision in events.chunk_by(|a, b| a.revision == b.revision) {
+            row.extend_from_slice(revision);
+            if row.len() >= ROW_EVENTS {
+                self.record(
+                    recorded,
+                    revision[0].revision,
+                    Arc::new(std::mem::take(&mut row)),
+                );
+                recorded = revision[0].revision;
+                self.run_job(Job::Write)?;
+            }
+        }
+        self.record(recorded, up_to, Arc::new(row));
+        self.sync().map(drop)
+    }
+
+    /// Lets the history use the format of a [feature level](lockring_core::level) from now on.
+    pub fn set_level(&self, level: u8) {
+        self.shared.level.store(level, Relaxed);
     }
 
     /// Returns up to `limit` events of one lock with revisions above `after`, oldest first.

@@ -8,6 +8,7 @@
 //! m thinned    highest revision from which compaction has deleted an event (`KEY_COMPACTED`)
 //! m groups     the same for each busy group
 //! r …, i …     rows and their lock indexes (row.rs)
+//! x …          further pieces of long values (table.rs)
 //! ```
 //! The key of a row is its last revision, big-endian, so that rows sort by revision. Each write is
 //! one atomic batch.
@@ -32,13 +33,14 @@ use std::time::Duration;
 
 use lockring_core::{Event, LockName, codec};
 use parking_lot::Mutex;
-use sled::{Batch, Db};
+use sled::Db;
 
 use super::Options;
 use super::counts::{Counts, counter_index};
 use super::gaps::{Gap, Gaps};
 use super::query_result::QueryResult;
 use super::row::{self, Head, Row, number};
+use super::table::{Changes, Table};
 
 const FORMAT: u8 = 6;
 const KEY_FORMAT: &[u8] = b"mformat";
@@ -95,7 +97,7 @@ impl StoreError {
 
 #[derive(Debug)]
 pub(super) struct Store {
-    db: Db,
+    db: Table,
     options: Options,
     state: Mutex<State>,
 }
@@ -128,10 +130,10 @@ impl Store {
     /// Opens the database and reads every row once, so that corruption is detected now rather than
     /// in a later call.
     pub(super) fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
-        let db = open_when_unlocked(dir, options)?;
+        let db = Table(open_when_unlocked(dir, options)?);
         match db.get(KEY_FORMAT)? {
             None => {
-                db.insert(KEY_FORMAT, &[FORMAT])?;
+                db.0.insert(KEY_FORMAT, &[FORMAT])?;
             }
             Some(format) if *format == [FORMAT] => {}
             Some(_) => {
@@ -159,7 +161,10 @@ impl Store {
         // row is an exception: its predecessor may have been evicted, so it may refer to any key up
         // to the end of the first gap (`floor`).
         let mut expected_previous = state.gaps.floor();
-        for (nth, entry) in db.scan_prefix(b"r").enumerate() {
+        for (nth, entry) in db
+            .range(row::row_key(0)..=row::row_key(u64::MAX))
+            .enumerate()
+        {
             let (key, bytes) = entry?;
             let up_to = number(&key[1..])?;
             let previous = Head::parse(&bytes)?.previous;
@@ -195,12 +200,14 @@ impl Store {
         self.state.lock().last_revision
     }
 
-    /// Adds all events of the revisions `after + 1 ..= up_to`, in order.
+    /// Adds all events of the revisions `after + 1 ..= up_to`, in order, in the format of the
+    /// feature level `level`.
     pub(super) fn write(
         &self,
         after: u64,
         up_to: u64,
         events: &[&Event],
+        level: u8,
     ) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         let known = state.last_revision;
@@ -215,7 +222,7 @@ impl Store {
         // If `after` is above the last known revision, the revisions in between are a gap.
         state.gaps.push(known, after);
 
-        let mut batch = Batch::default();
+        let mut batch = Changes::default();
         if let Some(latest_event) = new_events().next_back() {
             let mut new_row = Row::of(new_events());
             new_row.previous = state.newest_row;
@@ -227,7 +234,7 @@ impl Store {
             let (bytes, locks) = new_row.encode()?;
             batch.insert(row::row_key(up_to), bytes);
             batch.insert(row::locks_key(up_to), locks);
-            batch.insert(KEY_NEWEST, &up_to.to_be_bytes());
+            batch.insert(KEY_NEWEST, up_to.to_be_bytes());
 
             state.newest_row = up_to;
             state.events += new_events().count() as u64;
@@ -240,20 +247,20 @@ impl Store {
         }
 
         state.last_revision = up_to;
-        batch.insert(KEY_LAST, &up_to.to_be_bytes());
-        batch.insert(KEY_COMPACTED, &state.compacted_up_to.to_be_bytes());
+        batch.insert(KEY_LAST, up_to.to_be_bytes());
+        batch.insert(KEY_COMPACTED, state.compacted_up_to.to_be_bytes());
         if gaps_before != state.gaps {
             batch.insert(KEY_GAPS, codec::encode(&state.gaps));
         }
         if groups_before != state.groups_compacted_up_to {
             batch.insert(KEY_GROUPS, codec::encode(&state.groups_compacted_up_to));
         }
-        Ok(self.db.apply_batch(batch)?)
+        Ok(self.db.apply(batch, level)?)
     }
 
     /// Merges the preceding rows into `new_row`, as long as each is no larger than `new_row` and
     /// the result is within the size limit.
-    fn merge_smaller_rows(&self, new_row: &mut Row, batch: &mut Batch) -> Result<(), StoreError> {
+    fn merge_smaller_rows(&self, new_row: &mut Row, batch: &mut Changes) -> Result<(), StoreError> {
         let small_history_max = self.options.events_max * ROW_BYTES_PER_EVENT_KEPT;
         let bytes_max = usize::try_from(small_history_max)
             .map_or(ROW_BYTES_MAX, |bytes| bytes.min(ROW_BYTES_MAX));
@@ -294,7 +301,7 @@ impl Store {
         state: &mut State,
         last_unmerged: u64,
         now_ms: u64,
-        batch: &mut Batch,
+        batch: &mut Changes,
     ) -> Result<(), StoreError> {
         let rows = self.db.range(row::row_key(0)..=row::row_key(last_unmerged));
         for entry in rows.take(ROWS_EVICTED_MAX) {
@@ -330,7 +337,7 @@ impl Store {
         &self,
         state: &mut State,
         last_unmerged: u64,
-        batch: &mut Batch,
+        batch: &mut Changes,
     ) -> Result<(), StoreError> {
         if state.events <= self.options.events_max {
             return Ok(());
@@ -542,7 +549,7 @@ impl Store {
     /// each call, because sled frees a thread's garbage only after 64 objects have accumulated.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
         debug_assert_eq!(std::thread::current().name(), Some("history"));
-        self.db.flush()?;
+        self.db.0.flush()?;
         Ok(())
     }
 }

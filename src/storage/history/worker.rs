@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -17,7 +17,7 @@ use crate::clock;
 
 /// A row is written once this many events, or this many records, are pending. Records are counted
 /// separately because a record may contain no events.
-const ROW_EVENTS: usize = 512;
+pub(super) const ROW_EVENTS: usize = 512;
 /// How long the worker waits for more records when the queue runs empty before a row is full. If
 /// the queue is still empty afterwards, the row is written.
 const LINGER: Duration = Duration::from_millis(50);
@@ -65,6 +65,8 @@ pub(super) struct Shared {
     dropped_up_to: AtomicU64,
     /// The number of events in the queue.
     pub(super) queued_events: AtomicUsize,
+    /// The feature level whose format the worker writes.
+    pub(super) level: AtomicU8,
 }
 
 #[derive(Debug, Default)]
@@ -249,7 +251,7 @@ impl Worker {
             let after = span[0].after;
             let up_to = span[span.len() - 1].up_to;
             self.rows += 1;
-            let mut written = store.write(after, up_to, &events);
+            let mut written = store.write(after, up_to, &events, self.shared.level.load(Relaxed));
             if self.rows.is_multiple_of(ROWS_PER_FLUSH) {
                 written = written.and_then(|()| store.flush());
             }
@@ -356,7 +358,8 @@ fn replace_by_copy(dir: &Path) -> io::Result<()> {
     fs::remove_dir_all(old)
 }
 
-fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+/// Copies a file, or a directory with everything in it.
+pub(crate) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
         fs::copy(from, to)?;
         return Ok(());

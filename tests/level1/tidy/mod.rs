@@ -8,6 +8,7 @@ mod tree;
 mod code;
 mod layers;
 mod restricted;
+mod additions;
 mod style;
 mod pages;
 mod troubleshooting;

@@ -1,5 +1,8 @@
 //! Tests which events are deleted when the history exceeds its limits.
 
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
 use super::*;
 
 #[test]
@@ -152,4 +155,31 @@ fn long_flood_of_one_team_neither_displaces_others_nor_leaves_empty_rows() {
     assert!(rows < 200, "{rows} rows");
     let first = open(&dir, options).of_lock(&lock("quiet/first"), 0, 10);
     assert_eq!(revisions(&first.unwrap()), [1]);
+}
+
+/// sled does not delete all the files in `blobs`, so the history must not create any.
+#[test]
+fn size_on_disk_is_bounded_however_long_the_rows_are() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options {
+        events_max: 10_000,
+        ..test_options()
+    };
+    let history = open(&dir, options);
+    history.set_level(lockring_core::level::CURRENT);
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut written = Vec::new();
+    for revision in 1..=40 {
+        // Random names do not compress. The last row is longer than a page may be.
+        let count = if revision == 40 { 5_000 } else { 500 };
+        let event = |_| ended(revision, &format!("{:x}", rng.random::<u128>()));
+        written = (0..count).map(event).collect();
+        history.record(revision - 1, revision, Arc::new(written.clone()));
+        write_row(&history);
+    }
+    history.close();
+
+    let blobs = std::fs::read_dir(dir.path().join("history/blobs")).unwrap();
+    assert_eq!(blobs.count(), 0);
+    assert_eq!(open(&dir, options).since(39, 1).unwrap().events, written);
 }
