@@ -29,6 +29,7 @@ pub mod config;
 pub mod consensus;
 #[expect(clippy::disallowed_methods, reason = "measures latency")]
 pub mod http;
+mod migration;
 pub mod network;
 #[expect(clippy::disallowed_methods, reason = "timeouts, and dates in commands")]
 pub mod redis;

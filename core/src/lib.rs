@@ -169,6 +169,7 @@ mod violation;
 
 pub use apply::ApplyResult;
 pub use command::*;
+pub use dedup::UNKNOWN_DIGEST;
 pub use event::{Event, EventData, LeaseEnd, LeaseTimes, Message, RingEvent};
 pub use fence::Fence;
 pub use machine::Machine;
@@ -186,7 +187,7 @@ pub use ring::{
 };
 pub use session::NewSession;
 pub use slot::{SLOTS, SlotRange, slot_of};
-pub use snapshot::{FrozenState, SnapshotError};
+pub use snapshot::{FrozenState, SnapshotError, SnapshotSummary};
 pub use time::{ClusterTime, Deadline, Outage, Stamp, Ttl};
 pub use usage::Usage;
 pub use view::{Counts, LockView, Permits, RevokedLease, SessionView, WaitRow, WaiterView};

@@ -90,6 +90,32 @@ struct Header {
     rings: u64,
 }
 
+/// What the header of a snapshot says about the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotSummary {
+    /// The revision of the state.
+    pub revision: u64,
+    /// The number of locks in use.
+    pub locks: u64,
+    /// The number of sessions.
+    pub sessions: u64,
+}
+
+impl SnapshotSummary {
+    /// Reads the header at the start of a snapshot. The rows need not be included.
+    ///
+    /// # Errors
+    /// Returns [`SnapshotError`] unless `start` begins with a header in a supported format.
+    pub fn parse(start: &[u8]) -> Result<Self, SnapshotError> {
+        let (_, header) = Decoder { bytes: start }.header()?;
+        Ok(Self {
+            revision: header.revision,
+            locks: header.locks,
+            sessions: header.sessions,
+        })
+    }
+}
+
 /// The error that is returned if a snapshot cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotError {
@@ -255,6 +281,25 @@ impl<'a> Decoder<'a> {
         Ok(row)
     }
 
+    /// Reads everything before the first row. Returns the feature level and the header.
+    fn header(&mut self) -> Result<(u8, Header), SnapshotError> {
+        self.bytes = self
+            .bytes
+            .strip_prefix(MAGIC)
+            .ok_or(error("not a lockring snapshot"))?
+            .strip_prefix(&VERSION.to_le_bytes())
+            .ok_or(error("unsupported snapshot version"))?;
+
+        // Check the level first, because a newer version may have added fields to the header.
+        let level: u8 = self.next()?;
+        if level > level::latest() {
+            return Err(error(
+                "the snapshot is from a newer version of lockring; install a newer version",
+            ));
+        }
+        Ok((level, self.next()?))
+    }
+
     /// Reads `row_count` rows of a table, which must be in the order of their keys.
     fn table<K, V, const ROWS_PER_PAGE: usize>(
         &mut self,
@@ -321,23 +366,8 @@ const fn error(reason: &'static str) -> SnapshotError {
 
 /// Implements [`Machine::thaw`]: decodes the rows, audits them, and rebuilds the derived state.
 fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
-    let bytes = bytes
-        .strip_prefix(MAGIC)
-        .ok_or(error("not a lockring snapshot"))?;
-    let bytes = bytes
-        .strip_prefix(&VERSION.to_le_bytes())
-        .ok_or(error("unsupported snapshot version"))?;
-
     let mut decoder = Decoder { bytes };
-    // Check the level first, because a newer version may have added fields to the header.
-    let level: u8 = decoder.next()?;
-    if level > level::latest() {
-        return Err(error(
-            "the snapshot is from a newer version of lockring; install a newer version",
-        ));
-    }
-
-    let header: Header = decoder.next()?;
+    let (level, header) = decoder.header()?;
     let dedup = decoder.dedup(&header)?;
     let ended: session::EndedRows = decoder.table(header.ended)?;
     let sessions = decoder.table(header.sessions)?;

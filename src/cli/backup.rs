@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,11 +28,13 @@ use crate::server::data::Contents;
 #[command(after_help = "\
 Examples:
   lockring backup --output lockring.backup
-  lockring backup --output - | age -r KEY > lockring.backup.age
+  lockring backup --output - | age -r KEY --output $(date +%s).backup.age
 
 To create a new cluster from a backup, use `lockring restore`.")]
 pub(super) struct Backup {
     /// File to create or overwrite, or `-` for standard output
+    ///
+    /// A symbolic link is followed. A pipe or a device receives the backup as a stream.
     ///
     /// The command refuses to overwrite a backup of a different cluster, or a backup with a higher
     /// revision than the cluster's. Either can mean that the cluster has lost its data.
@@ -49,65 +52,93 @@ impl Backup {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         // The node measures its whole state before it responds.
         let client = self.endpoints.client_for_long_calls()?;
-        if self.output == Path::new("-") {
-            let mut backup = request_backup(&client, self.endpoints.urls.len()).await?;
-            copy(&mut backup, &mut io::stdout().lock()).await?;
-            return Ok(());
+        let cannot_write = || format!("cannot write {}", self.output.display());
+        match Output::open(&self.output).with_context(cannot_write)? {
+            Output::Stream(mut stream) => self.download(&client, &mut stream).await.map(drop),
+            Output::File(path) => {
+                // Download to a temporary file, so that an existing backup is replaced only by a
+                // complete one.
+                let partial = path.with_added_extension("part");
+                let mut file = create_partial(&partial)?;
+                let downloaded = self.download(&client, &mut file).await;
+                let result = downloaded.and_then(|bytes| publish(&file, bytes, &partial, &path));
+                if result.is_err() {
+                    // Ignore a failure to remove the file, and report the download error instead.
+                    let _ = fs::remove_file(&partial);
+                }
+                result
+            }
         }
-
-        // Download to a temporary file, so that an existing backup is replaced only by a complete
-        // one.
-        let partial = self.output.with_added_extension("part");
-        let mut file = create_partial(&partial)?;
-        let result = self.download(&client, &partial, &mut file).await;
-        if result.is_err() {
-            // Ignore a failure to remove the file, and report the download error instead.
-            let _ = fs::remove_file(&partial);
-        }
-        result
     }
 
-    async fn download(
-        &self,
-        client: &Client,
-        partial: &Path,
-        file: &mut File,
-    ) -> anyhow::Result<()> {
+    /// Writes the backup to `to`, and returns its size in bytes.
+    async fn download(&self, client: &Client, to: &mut File) -> anyhow::Result<u64> {
         let mut backup = request_backup(client, self.endpoints.urls.len()).await?;
-        let bytes = copy(&mut backup, file).await?;
-
-        let progress = print::progress("checking the backup");
-        file.sync_all().context("cannot write the backup")?;
-        let contents = Contents::of_backup(partial).context("cannot verify the download")?;
-        self.check_may_replace(&contents)?;
-        // The rename is durable only after an fsync of the directory.
-        fs::rename(partial, &self.output)
-            .and_then(|()| File::open(directory(&self.output))?.sync_all())
-            .with_context(|| format!("cannot create {}", self.output.display()))?;
-        drop(progress);
-
-        print::line(format_args!(
-            "saved revision {} with {} locks and {} sessions ({bytes} bytes)",
-            contents.revision, contents.locks, contents.sessions,
-        ))
+        copy(&mut backup, to).await
     }
+}
 
-    /// Fails if the output file is a backup of a different cluster, or is newer than the download.
-    ///
-    /// In either case, the cluster has probably lost its data and been recreated, so the existing
-    /// file may be the last good backup.
-    fn check_may_replace(&self, contents: &Contents) -> anyhow::Result<()> {
-        // Ignore errors: the file may not exist yet, and a corrupt backup may be replaced.
-        let replaced = Contents::of_backup(&self.output).ok();
-        match replaced.and_then(|replaced| replaced.refusal_to_replace(contents)) {
-            None => Ok(()),
-            Some(reason) => anyhow::bail!(
-                "cannot replace {}: {reason}. If the cluster has lost its data, restore this file. \
-                 Otherwise, delete the file and try again.",
-                self.output.display()
-            ),
+/// Where the backup goes.
+enum Output {
+    /// Standard output, a pipe or a device.
+    Stream(File),
+    /// The path of a regular file, which need not exist. The path is not a symbolic link.
+    File(PathBuf),
+}
+
+impl Output {
+    fn open(path: &Path) -> io::Result<Self> {
+        let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        if path == Path::new("-") {
+            return Ok(Self::Stream(stdout));
+        }
+        match fs::metadata(path) {
+            // With `/dev/stdout`, standard output can be a regular file, or a socket that cannot be
+            // opened again.
+            Ok(file) if is_same_file(&file, &stdout.metadata()?) => Ok(Self::Stream(stdout)),
+            Ok(file) if !file.is_file() => {
+                OpenOptions::new().write(true).open(path).map(Self::Stream)
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            // `canonicalize` would fail if the target of the last link does not exist yet.
+            Ok(_) | Err(_) => {
+                let mut path = path.to_owned();
+                while path.is_symlink() {
+                    path = directory(&path).join(path.read_link()?);
+                }
+                Ok(Self::File(path))
+            }
         }
     }
+}
+
+fn is_same_file(a: &fs::Metadata, b: &fs::Metadata) -> bool {
+    a.dev() == b.dev() && a.ino() == b.ino()
+}
+
+/// Verifies the download in `file`, and renames it from `partial` to `path`.
+fn publish(file: &File, bytes: u64, partial: &Path, path: &Path) -> anyhow::Result<()> {
+    let progress = print::progress("checking the backup");
+    file.sync_all().context("cannot write the backup")?;
+    let contents = Contents::of_backup(partial).context("cannot verify the download")?;
+    // If the cluster has lost its data and been recreated, the file may be the last good backup.
+    if let Some(reason) = contents.refusal_to_overwrite(path) {
+        anyhow::bail!(
+            "cannot replace {}: {reason}. If the cluster has lost its data, restore this file. \
+             Otherwise, delete the file and try again.",
+            path.display()
+        );
+    }
+    // The rename is durable only after an fsync of the directory.
+    fs::rename(partial, path)
+        .and_then(|()| File::open(directory(path))?.sync_all())
+        .with_context(|| format!("cannot create {}", path.display()))?;
+    drop(progress);
+
+    print::line(format_args!(
+        "saved revision {} with {} locks and {} sessions ({bytes} bytes)",
+        contents.revision, contents.locks, contents.sessions,
+    ))
 }
 
 /// Creates the temporary file for the download, or truncates the file left by an interrupted

@@ -19,6 +19,7 @@ mod exec;
 mod exit;
 mod hint;
 mod history;
+mod kept;
 mod locks;
 mod mode;
 mod options;

@@ -19,6 +19,8 @@ use crate::server::data::Survivor;
 /// Run the command on the surviving node with the most recent data. Writes that only the lost nodes
 /// had stored are lost.
 ///
+/// This command also migrates a data directory that a node refuses because of its earlier format.
+///
 /// Fencing tokens continue far above all earlier tokens. No token is issued twice, provided that
 /// this host's clock is correct.
 #[derive(Debug, Args)]
@@ -64,6 +66,9 @@ impl Recover {
         let cluster = survivor.cluster.clone();
         let id = survivor.id;
         print_summary(&survivor)?;
+        if survivor.has_earlier_format {
+            print::line("the data has an earlier format, and will be migrated")?;
+        }
         if let Some(reason) = &survivor.lost_end {
             print::message(format_args!(
                 "warning: {reason}. Acknowledged writes may be lost, including grants of locks \
@@ -74,7 +79,9 @@ impl Recover {
             confirm(&cluster)?;
         }
 
+        let progress = print::progress("writing the new data");
         let old_data_dir = survivor.recover().map_err(with_exit_code)?;
+        drop(progress);
         print::line(format_args!(
             "node {id} is now the only member of cluster {cluster}; its old data is in {}",
             old_data_dir.display()

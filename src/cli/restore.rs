@@ -10,8 +10,8 @@ use rustix::process::umask;
 use tempfile::NamedTempFile;
 
 use super::exit::Exit;
-use super::print;
 use super::serve::Settings;
+use super::{kept, print};
 use crate::config::Member;
 use crate::server::data::{self, DataError, RestoreOptions};
 
@@ -20,8 +20,10 @@ use crate::server::data::{self, DataError, RestoreOptions};
 /// Stop all nodes first. Run this command on one host that has an empty data directory, with the
 /// same settings as for `lockring serve`. Then start that node and add the other nodes.
 ///
-/// By default, the sessions in the backup are ended and their locks become free. To retain them,
-/// use --keep-sessions. Leases that were granted after the backup are lost in either case.
+/// The sessions in the backup keep their locks, and expire unless their clients renew them. Leases
+/// that were granted after the backup are lost, and leases that were released after the backup are
+/// held again. The command lists the leases and waiters with a TTL above one minute or without
+/// expiry, with the commands that end them.
 ///
 /// Fencing tokens continue far above the tokens in the backup. No token is issued twice, provided
 /// that this host's clock is correct.
@@ -29,7 +31,7 @@ use crate::server::data::{self, DataError, RestoreOptions};
 #[command(after_help = "\
 Examples:
   lockring restore lockring.backup --config /etc/lockring/node.toml
-  lockring restore lockring.backup --config /etc/lockring/node.toml --keep-sessions
+  lockring restore lockring.backup --config /etc/lockring/node.toml --end-sessions
   age -d -i KEY lockring.backup.age | lockring restore - --config /etc/lockring/node.toml
 
 After the restore, start the restored node. Then start each of the other nodes with an empty data
@@ -45,7 +47,13 @@ pub(super) struct Restore {
     /// New peer address, if the node has moved [default: the node's peer address in `members`]
     #[arg(long, value_name = "HOST:PORT")]
     peer: Option<String>,
-    /// Keep the sessions and their locks; they expire unless their clients renew them
+    /// End all sessions and free their locks
+    ///
+    /// Use this option only if no holder is still working. Otherwise, a second client can acquire a
+    /// lock that its holder is still using.
+    #[arg(long, conflicts_with = "keep_sessions")]
+    end_sessions: bool,
+    /// Keep the sessions and their locks (the default)
     ///
     /// The sessions of ring members still end, unless they hold a lock. The members rejoin their
     /// rings.
@@ -84,22 +92,32 @@ impl Restore {
         let backup = input.as_ref().map_or(&*self.backup, NamedTempFile::path);
 
         let options = RestoreOptions {
-            keep_sessions: self.keep_sessions,
+            end_sessions: self.end_sessions,
             is_trial: self.trial,
         };
         let progress = print::progress("checking and restoring the backup");
-        let restored = data::restore(&config, backup, options).map_err(with_exit_code)?;
+        let (restored, commands) =
+            data::restore(&config, backup, options, kept::commands).map_err(with_exit_code)?;
         drop(progress);
 
         print::line(format_args!(
             "restored revision {}; its {} sessions were {}",
             restored.revision,
             restored.sessions,
-            if self.keep_sessions {
-                "kept, except those of ring members"
-            } else {
+            if self.end_sessions {
                 "ended"
+            } else {
+                "kept, except those of ring members"
             }
+        ))?;
+        if commands.is_empty() {
+            return Ok(());
+        }
+        print::line(format_args!(
+            "\nThese waiters and leases have a long TTL or no expiry, and may have ended after the \
+             backup was taken.\nOnce the node is running, run the command for each one that its \
+             owner no longer uses:\n{}",
+            commands.join("\n")
         ))
     }
 }

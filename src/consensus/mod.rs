@@ -48,8 +48,8 @@ pub mod fuzz;
 #[cfg(test)]
 mod tests;
 
-pub use log::rebuild::SavedState;
-pub use maintenance::backup::Backup;
+pub use log::rebuild::{SavedState, inspect_backup};
+pub use maintenance::backup::{BACKUP_TIMEOUT, Backup};
 pub use members::init::{Founder, NewCluster};
 pub use open::{OpenError, Options};
 pub use raft::Member;

@@ -1,12 +1,15 @@
 //! Handlers for the cluster status and for cluster administration.
 
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderValue;
-use axum::http::header::CONTENT_LENGTH;
+use axum::http::header::{CONNECTION, CONTENT_LENGTH};
 use futures_util::{StreamExt, stream};
 use lockring_client::wire::{self, route};
 use lockring_core::NodeId;
@@ -15,6 +18,7 @@ use super::check::within;
 use super::error::ApiError;
 use super::error_sets;
 use super::extract::{Json, NoFields, Path, RequestKey};
+use super::peer::Peer;
 use super::success::{REVISION, Success};
 use crate::access::{Caller, Lane};
 use crate::config::is_host_and_port;
@@ -186,13 +190,18 @@ pub(super) async fn get_digest(caller: Caller) -> Success {
         error_sets::ReadErrors
     ),
 )]
-pub(super) async fn get_backup(State(service): State<Service>) -> Result<Success, ApiError> {
+pub(super) async fn get_backup(
+    State(service): State<Service>,
+    Extension(peer): Extension<Arc<Peer>>,
+) -> Result<Success, ApiError> {
     let mut backup = service.backup().await?;
+    peer.receives_backup.store(true, Ordering::Relaxed);
     let chunks = stream::poll_fn(move |context| backup.chunks.poll_recv(context));
     let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
     let content_type = HeaderValue::from_static("application/octet-stream");
     Ok(Success::new(content_type, body)
         .header(CONTENT_LENGTH, backup.length)
+        .text_header(CONNECTION, "close")
         .header(REVISION, backup.revision))
 }
 

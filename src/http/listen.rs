@@ -8,7 +8,7 @@
 //!   limit receives status 429.
 //! - [`Timeouts::head`] limits how long a connection can be idle, and how long a client can take to
 //!   send the request line and the headers. The operating system closes the connection if the
-//!   client does not read its response.
+//!   client does not read its response; see [`socket`].
 //! - The request line and the headers are limited to [`HEAD_BYTES_MAX`] bytes and 100 headers. The
 //!   body size is limited by the code that reads the body.
 //! - Each request and each response is charged to the connection's [`ConnectionBudget`].
@@ -45,6 +45,7 @@ use tower::Service as _;
 use super::api::Api;
 use super::error::connection_limit_response;
 use super::peer::Peer;
+use super::socket::{self, Socket};
 use super::timeouts::Timeouts;
 use crate::access::{AdmittedConnection, ConnectionBudget, Phase};
 use crate::clients;
@@ -64,11 +65,6 @@ const NEEDS_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The `TCP_USER_TIMEOUT` of client connections. Linux closes a connection after this time if the
-/// client does not read its response, or if the client's host does not acknowledge data.
-#[cfg(target_os = "linux")]
-pub(super) const UNRESPONSIVE_MS: u32 = 30_000;
 
 /// Serves clients until `stop` is cancelled. Then waits up to [`Timeouts::drain`] for the open
 /// connections to close.
@@ -113,20 +109,25 @@ impl Server {
         address: IpAddr,
         admitted: AdmittedConnection,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        set_socket_options(&stream);
+        socket::set_options(&stream);
         let new_peer = |certificate| {
             Arc::new(Peer {
                 address,
                 certificate,
                 admitted,
+                receives_backup: false.into(),
             })
         };
         match &self.tls {
-            None => serve_requests(self, stream, new_peer(None)).await?,
+            None => {
+                let socket = Socket::new(stream, |tcp| tcp, new_peer(None));
+                serve_requests(self, socket).await?;
+            }
             Some(tls) => {
                 let stream = timeout(HANDSHAKE_TIMEOUT, handshake(tls, stream)).await??;
                 let peer = new_peer(Certificate::of(&stream));
-                serve_requests(self, stream, peer).await?;
+                let socket = Socket::new(stream, |tls| tls.get_ref().0, peer);
+                serve_requests(self, socket).await?;
             }
         }
         Ok(())
@@ -154,23 +155,13 @@ async fn handshake(tls: &TlsSettings, mut stream: TcpStream) -> io::Result<TlsSt
     Err(io::Error::other("the client sent plain HTTP to a TLS port"))
 }
 
-/// Sets the socket options of a connection. Errors are ignored, because the connection also works
-/// without these options.
-fn set_socket_options(stream: &TcpStream) {
-    // Disable Nagle's algorithm, which can delay a short response in order to fill a packet.
-    let _ = stream.set_nodelay(true);
-    // Without a timeout, Linux retransmits for about 15 minutes. During that time, the event
-    // streams of a failed host would continue to count toward the limits.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, UNRESPONSIVE_MS);
-}
-
 /// Serves the requests on one connection, until the connection closes.
-async fn serve_requests<S>(server: &Server, stream: S, peer: Arc<Peer>) -> hyper::Result<()>
+async fn serve_requests<S>(server: &Server, mut socket: Socket<S>) -> hyper::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let router = server.router.clone();
+    let peer = Arc::clone(&socket.peer);
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&peer));
         let budget = Arc::clone(&peer.admitted.budget);
@@ -195,14 +186,20 @@ where
         // Without vectored writes, hyper could copy the data of a `ChargedBody` into its own buffer
         // and drop the original, which would release the charge before the data is sent.
         .writev(true)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(&mut socket), service);
 
-    let mut connection = std::pin::pin!(connection);
-    tokio::select! {
-        ended = &mut connection => return ended,
-        () = server.stop.cancelled() => connection.as_mut().graceful_shutdown(),
+    {
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            ended = &mut connection => ended?,
+            () = server.stop.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                return connection.await;
+            }
+        }
     }
-    connection.await
+    server.stop.run_until_cancelled(socket.close()).await;
+    Ok(())
 }
 
 /// A response body whose data counts toward the connection's memory budget until the data has been
@@ -241,21 +238,5 @@ impl Body for ChargedBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rustix::net::sockopt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn connections_to_failed_machines_are_closed_after_30_s() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let stream = TcpStream::connect(address).await.unwrap();
-        set_socket_options(&stream);
-        assert_eq!(sockopt::tcp_user_timeout(&stream).unwrap(), 30_000);
     }
 }

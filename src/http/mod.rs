@@ -22,6 +22,7 @@ mod api;
 mod body;
 mod check;
 mod peer;
+mod socket;
 mod extract;
 mod error_sets;
 mod browser;

@@ -1,6 +1,7 @@
 //! The client at the other end of a connection.
 
 use std::net::IpAddr;
+use std::sync::atomic::AtomicBool;
 
 use crate::access::AdmittedConnection;
 use crate::network::Certificate;
@@ -12,4 +13,6 @@ pub(super) struct Peer {
     /// The TLS certificate that the client presented, if any.
     pub(super) certificate: Option<Certificate>,
     pub(super) admitted: AdmittedConnection,
+    /// Whether the response is a backup, after which the connection is closed.
+    pub(super) receives_backup: AtomicBool,
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The timeouts for HTTP client connections.
 ///
 /// In addition, on Linux, a client that does not read its response is disconnected after
-/// [`super::listen::UNRESPONSIVE_MS`].
+/// [`super::socket::UNRESPONSIVE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
     /// The timeout for receiving the request line and the headers, measured from the previous

@@ -2,7 +2,7 @@
 //!
 //! Both commands create the data directory of a new single-node cluster while the node is stopped.
 //! A restore starts from a backup. A recovery starts from the data of a surviving node whose
-//! cluster has lost its quorum.
+//! cluster has lost its quorum, or whose data has an earlier format.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_core::{Event, NodeId, Reason};
+use lockring_core::{Event, Machine, NodeId, Reason};
 
 use crate::clock;
 use crate::config::{self, Config};
-use crate::consensus::{Member, SavedState};
+use crate::consensus::{Member, SavedState, inspect_backup};
 use crate::duration;
+use crate::migration::convert_history;
 use crate::network::ClusterIncarnation;
 use crate::storage::disk::{Disk, RealDisk};
 use crate::storage::history::{History, Options};
@@ -47,9 +48,9 @@ pub struct Contents {
     /// The latest revision.
     pub revision: u64,
     /// The number of locks in use.
-    pub locks: usize,
+    pub locks: u64,
     /// The number of sessions.
-    pub sessions: usize,
+    pub sessions: u64,
 }
 
 /// Why data cannot be restored or recovered.
@@ -95,17 +96,28 @@ impl Contents {
         Self {
             cluster_incarnation: saved.cluster_incarnation(),
             revision: saved.machine.revision(),
-            locks: counts.locks,
-            sessions: counts.sessions,
+            locks: counts.locks as u64,
+            sessions: counts.sessions as u64,
         }
     }
 
-    /// Checks whether a backup with these contents may be overwritten by the backup `newer`.
+    /// Checks whether this backup may overwrite the file at `path`, and returns the reason if it
+    /// may not.
     ///
-    /// Returns the reason if it may not: the existing backup belongs to a different cluster, or is
-    /// more recent than `newer`.
+    /// A file that is missing, damaged or not a backup may be overwritten. A backup of a different
+    /// cluster, a more recent backup, and a file that cannot be examined may not.
     #[must_use]
-    pub fn refusal_to_replace(&self, newer: &Self) -> Option<String> {
+    pub fn refusal_to_overwrite(&self, path: &Path) -> Option<String> {
+        match Self::of_backup(path) {
+            Ok(existing) => existing.refusal_to_replace(self),
+            Err(DataError::Io { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
+                None
+            }
+            Err(error) => path.exists().then(|| error.to_string()),
+        }
+    }
+
+    fn refusal_to_replace(&self, newer: &Self) -> Option<String> {
         if self.cluster_incarnation.number != newer.cluster_incarnation.number {
             return Some("it is a backup of a different cluster".to_owned());
         }
@@ -121,23 +133,27 @@ impl Contents {
         ))
     }
 
-    /// Reads and verifies a whole backup, and returns its summary.
+    /// Verifies the checksums of a backup, and returns its summary.
     ///
     /// # Errors
     /// Fails if the backup is unreadable or corrupt.
     pub fn of_backup(path: &Path) -> Result<Self, DataError> {
-        let saved =
-            SavedState::from_backup(path).map_err(io_error("cannot read the backup", path))?;
-        Ok(Self::of(&saved))
+        let (cluster_incarnation, summary) =
+            inspect_backup(path).map_err(io_error("cannot read the backup", path))?;
+        Ok(Self {
+            cluster_incarnation,
+            revision: summary.revision,
+            locks: summary.locks,
+            sessions: summary.sessions,
+        })
     }
 }
 
 /// How to restore a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct RestoreOptions {
-    /// Whether to keep the sessions in the backup. If `false`, the sessions are ended, and the
-    /// reason is recorded in the event history.
-    pub keep_sessions: bool,
+    /// Whether to end the sessions in the backup. The reason is recorded in the event history.
+    pub end_sessions: bool,
     /// Whether this is a trial restore, which only tests the backup. The original cluster may keep
     /// running during a trial, so the new cluster must use different addresses.
     pub is_trial: bool,
@@ -146,14 +162,17 @@ pub struct RestoreOptions {
 /// Creates the data directory of a new cluster from a backup. This node is the new cluster's only
 /// member.
 ///
+/// Returns a summary of the backup, and the result of calling `describe` with the restored state.
+///
 /// # Errors
 /// Returns a [`DataError`] if the backup or the directory is unusable, or if a safety check fails,
 /// for example because a node of the original cluster is still running.
-pub fn restore(
+pub fn restore<T>(
     config: &Config,
     backup: &Path,
     options: RestoreOptions,
-) -> Result<Contents, DataError> {
+    describe: impl FnOnce(&Machine) -> T,
+) -> Result<(Contents, T), DataError> {
     let Config { cluster, node } = config;
     let dir = &node.data_dir;
     let member = cluster.member(node.id).ok_or_else(|| {
@@ -179,11 +198,11 @@ pub fn restore(
     }
 
     let write = || {
-        if !options.keep_sessions {
+        if options.end_sessions {
             let reason = format!("restored from the backup of revision {}", contents.revision);
             let reason = Reason::parse(&reason).expect("it is a short text");
             let events = saved.end_all_sessions(&reason);
-            record_history(dir, contents.revision, saved.machine.revision(), events)?;
+            record_history(dir, contents.revision, saved.machine.revision(), &events)?;
         }
 
         let cluster_incarnation = if options.is_trial {
@@ -203,12 +222,12 @@ pub fn restore(
         };
 
         let identity = IdentityFile::new(&cluster.id, node.id, member.incarnation);
-        saved.create_cluster(real_disk(), dir, node.id, member)?;
-        identity.install(&RealDisk, dir)
+        let machine = saved.create_cluster(real_disk(), dir, node.id, member)?;
+        identity.install(&RealDisk, dir).map(|()| machine)
     };
 
-    write().map_err(io_error("cannot write to", dir))?;
-    Ok(contents)
+    let machine = write().map_err(io_error("cannot write to", dir))?;
+    Ok((contents, describe(&machine)))
 }
 
 /// Checks that this host's clock is not behind the latest timestamp in the data, and sleeps until
@@ -315,11 +334,17 @@ fn probe(address: SocketAddr) -> io::Result<()> {
 
 /// Writes `events` to the event history in `dir`, as the events between the revisions `after` and
 /// `up_to`.
-fn record_history(dir: &Path, after: u64, up_to: u64, events: Vec<Event>) -> io::Result<()> {
-    let history = History::open(&dir.join(HISTORY_DIR), Options::default())?;
-    history.record(after, up_to, Arc::new(events));
-    history.close();
-    Ok(())
+fn record_history(dir: &Path, after: u64, up_to: u64, events: &[Event]) -> io::Result<()> {
+    // The node's limits are not known here, so delete nothing.
+    let options = Options {
+        events_max: u32::MAX.into(),
+        age_ms_max: u64::MAX,
+        ..Options::default()
+    };
+    let history = History::open(&dir.join(HISTORY_DIR), options)?;
+    history
+        .record_all(after, up_to, events)
+        .map_err(io::Error::other)
 }
 
 /// The data of a surviving node whose cluster has lost its quorum.
@@ -340,6 +365,8 @@ pub struct Survivor {
     pub lost_end: Option<String>,
     /// The node's own membership entry. The caller may change its addresses before the recovery.
     pub member: Member,
+    /// Whether the data has an earlier format, from which the recovery migrates it.
+    pub has_earlier_format: bool,
     dir: PathBuf,
     saved: SavedState,
     _lock: DirectoryLock,
@@ -360,12 +387,14 @@ impl Survivor {
 
         let lock = DirectoryLock::acquire(dir)?;
         finish_recovery(dir).map_err(io_error("cannot write to", dir))?;
-        let identity = IdentityFile::read(&RealDisk, dir)?;
+        let (cluster, id, has_earlier_format) = match IdentityFile::read(&RealDisk, dir) {
+            Ok(identity) => (identity.cluster, identity.node, false),
+            Err(IdentityError::EarlierFormat { cluster, node, .. }) => (cluster, node, true),
+            Err(error) => return Err(error.into()),
+        };
         let saved =
             SavedState::from_directory(&real_disk(), dir).map_err(io_error("cannot read", dir))?;
 
-        let cluster = identity.cluster;
-        let id = identity.node;
         let lost_end = saved.lost_end.clone();
         let Some(member) = saved.members.get(&id).cloned() else {
             let why = lost_end.unwrap_or_else(|| format!("node {id} was not a member"));
@@ -383,6 +412,7 @@ impl Survivor {
             id,
             dir: dir.to_owned(),
             member,
+            has_earlier_format,
             saved,
             _lock: lock,
         })
@@ -404,9 +434,12 @@ impl Survivor {
         check_stopped(self.id, peers)?;
 
         let dir = &self.dir;
+        let history = dir.join(HISTORY_DIR);
+        let converts_history = self.has_earlier_format && history.exists();
         // The recovery renames these directories, so reject the cases in which that cannot work
         // before anything is changed.
-        for part in [WAL_DIR, SNAPSHOTS_DIR].map(|name| dir.join(name)) {
+        let parts = [WAL_DIR, SNAPSHOTS_DIR].map(|name| dir.join(name));
+        for part in parts.iter().chain(converts_history.then_some(&history)) {
             if part.is_symlink() && !part.exists() {
                 return Err(DataError::Usage(format!(
                     "the target of the symbolic link {} is missing. Mount its volume, or delete \
@@ -415,7 +448,7 @@ impl Survivor {
                 )));
             }
             if part.exists()
-                && RealDisk::is_mount_point(&part).map_err(io_error("cannot read", &part))?
+                && RealDisk::is_mount_point(part).map_err(io_error("cannot read", part))?
             {
                 return Err(DataError::Usage(format!(
                     "{} is a mount point and cannot be replaced. Copy {} and recover the copy",
@@ -433,12 +466,16 @@ impl Survivor {
             ..self.member
         };
 
+        if new.exists() {
+            // This directory is left over from an interrupted recovery. Its data is incomplete,
+            // because `open` would otherwise have finished that recovery.
+            fs::remove_dir_all(&new).map_err(io_error("cannot write to", dir))?;
+        }
+        if self.has_earlier_format {
+            stage_history(&history, &new, &self.saved)?;
+        }
+
         let replace = || {
-            if new.exists() {
-                // This directory is left over from an interrupted recovery. Its data is incomplete,
-                // because `open` would otherwise have finished that recovery.
-                fs::remove_dir_all(&new)?;
-            }
             self.saved
                 .create_cluster(real_disk(), &new, self.id, member)?;
             IdentityFile::new(&self.cluster, self.id, incarnation).install(&RealDisk, &new)?;
@@ -447,6 +484,25 @@ impl Survivor {
         let old = replace().map_err(io_error("cannot write to", dir))?;
         Ok(old.expect("the new data is complete"))
     }
+}
+
+/// Converts a history in an earlier format, if it exists, and writes it to the staging directory
+/// `new`. Adds the latest events from the log, which the node may not have stored before it
+/// stopped.
+fn stage_history(history: &Path, new: &Path, saved: &SavedState) -> Result<(), DataError> {
+    RealDisk
+        .create_dir(new)
+        .map_err(io_error("cannot create", new))?;
+    if history.exists() {
+        convert_history(history, &new.join(HISTORY_DIR)).map_err(|error| {
+            let advice = "To continue without the earlier events, move that directory elsewhere";
+            let error = io::Error::other(format!("{error}. {advice}"));
+            io_error("cannot migrate the event history", history)(error)
+        })?;
+    }
+    let revision = saved.machine.revision();
+    record_history(new, saved.snapshot_revision, revision, &saved.events)
+        .map_err(io_error("cannot write to", new))
 }
 
 /// Replaces a node's data with the data staged by a recovery, if the staged data is complete.
@@ -467,7 +523,7 @@ pub(super) fn finish_recovery(dir: &Path) -> io::Result<Option<PathBuf>> {
     // uses the same directory.
     let old = dir.join(format!("before-recovery-{}", identity.mtime()));
     fs::create_dir_all(&old)?;
-    for name in [WAL_DIR, SNAPSHOTS_DIR, IDENTITY_FILE] {
+    for name in [WAL_DIR, SNAPSHOTS_DIR, HISTORY_DIR, IDENTITY_FILE] {
         if new.join(name).exists() {
             if dir.join(name).exists() {
                 fs::rename(dir.join(name), old.join(name))?;
@@ -487,7 +543,7 @@ mod tests {
 
     use super::*;
 
-    const PARTS: [&str; 3] = [WAL_DIR, SNAPSHOTS_DIR, IDENTITY_FILE];
+    const PARTS: [&str; 4] = [WAL_DIR, SNAPSHOTS_DIR, HISTORY_DIR, IDENTITY_FILE];
 
     fn write(dir: &Path, content: &str) {
         fs::create_dir_all(dir).unwrap();

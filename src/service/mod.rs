@@ -45,7 +45,7 @@ use crate::watch::WaitUntil;
 
 pub(crate) use crate::random::draw;
 
-pub use crate::consensus::{AppliedEvents, MemberStatus, ReplicaMetrics, Role};
+pub use crate::consensus::{AppliedEvents, BACKUP_TIMEOUT, MemberStatus, ReplicaMetrics, Role};
 
 pub use acquire::{AcquireOutcome, Polling};
 pub use activity::{Activity, RecentActivity, Statistics};

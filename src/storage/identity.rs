@@ -60,6 +60,15 @@ pub struct IdentityFile {
     refused: Option<String>,
 }
 
+/// The identity of a directory in log format 5, which is recognized by its field `origin`.
+#[derive(Deserialize)]
+struct EarlierIdentity {
+    cluster: String,
+    node: NodeId,
+    #[serde(rename = "origin")]
+    _origin: u64,
+}
+
 /// What to do with a data directory that is a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyPolicy {
@@ -102,6 +111,21 @@ pub enum IdentityError {
         path: PathBuf,
         /// What is wrong with the file.
         reason: &'static str,
+    },
+    /// The directory has log format 5, which only `lockring recover` can read.
+    #[error(
+        "data directory {dir} has the format of an earlier version of lockring. To migrate the \
+         cluster, stop all nodes and run `lockring recover --data-dir {dir}` on one of them; see \
+         docs/operations/upgrades.md",
+        dir = dir.display()
+    )]
+    EarlierFormat {
+        /// The data directory.
+        dir: PathBuf,
+        /// The name of the cluster.
+        cluster: String,
+        /// The ID of the node.
+        node: NodeId,
     },
     /// The directory may lack data that the node has acknowledged.
     #[error(
@@ -219,7 +243,19 @@ impl IdentityFile {
                 path: path.clone(),
                 source,
             })?;
-        Self::parse(&bytes).map_err(|reason| IdentityError::Corrupt { path, reason })
+        let corrupt = |reason| IdentityError::Corrupt {
+            path: path.clone(),
+            reason,
+        };
+        let fields = verified_fields(&bytes).map_err(corrupt)?;
+        serde_json::from_str(fields).map_err(|_| match serde_json::from_str(fields) {
+            Ok(EarlierIdentity { cluster, node, .. }) => IdentityError::EarlierFormat {
+                dir: dir.to_owned(),
+                cluster,
+                node,
+            },
+            Err(_) => corrupt("the fields are invalid"),
+        })
     }
 
     /// Writes this identity to a directory that already has a log.
@@ -302,25 +338,28 @@ impl IdentityFile {
 
     fn encode(&self) -> String {
         let fields = serde_json::to_string(self).expect("an identity is text and numbers");
-        let lines = format!("{TITLE}\n{fields}\n");
-        let sum = crc32c::crc32c(lines.as_bytes());
-        format!("{lines}sum {sum:08x}\n")
+        with_title_and_checksum(&fields)
     }
+}
 
-    fn parse(bytes: &[u8]) -> Result<Self, &'static str> {
-        let text = std::str::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8")?;
-        let mut lines = text.lines();
-        if lines.next() != Some(TITLE) {
-            return Err("the first line does not identify format 2");
-        }
-        let fields = lines.next().unwrap_or_default();
-        let identity: Self = serde_json::from_str(fields).map_err(|_| "the fields are invalid")?;
-        // Encoding recomputes the checksum, so this comparison verifies the stored checksum.
-        if identity.encode() != text {
-            return Err("checksum mismatch");
-        }
-        Ok(identity)
+fn with_title_and_checksum(fields: &str) -> String {
+    let lines = format!("{TITLE}\n{fields}\n");
+    let sum = crc32c::crc32c(lines.as_bytes());
+    format!("{lines}sum {sum:08x}\n")
+}
+
+/// Verifies the title and the checksum of an identity file, and returns the line between them.
+fn verified_fields(bytes: &[u8]) -> Result<&str, &'static str> {
+    let text = std::str::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8")?;
+    let mut lines = text.lines();
+    if lines.next() != Some(TITLE) {
+        return Err("the first line does not identify format 2");
     }
+    let fields = lines.next().unwrap_or_default();
+    if with_title_and_checksum(fields) != text {
+        return Err("checksum mismatch");
+    }
+    Ok(fields)
 }
 
 /// Whether a data directory contains any WAL or snapshot files.

@@ -55,6 +55,8 @@ fn formats_of_every_version_are_tested() {
     for path in tracked_files(&tree) {
         if let Some(path) = path.strip_prefix("tests/formats/")
             && let Some((version, _)) = path.split_once('/')
+            // `tests/level1/processes/migration.rs` tests this directory.
+            && version != "format-5"
         {
             assert!(
                 versions.lines().any(|listed| listed == version),

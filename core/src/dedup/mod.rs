@@ -54,6 +54,10 @@ const SHRINK_PER_ENTRY_MAX: usize = 1_024;
 /// The queued requests, by request ID. Snapshots share these rows.
 pub(crate) type WaitingRows = PagedMap<RequestId, WaitingCall, 64>;
 
+/// The digest of a request whose operation is not known, because the request was migrated from an
+/// earlier format. Every request with the same ID is treated as its retry.
+pub const UNKNOWN_DIGEST: u64 = 0;
+
 /// The identity of a client request, which is used to recognize its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CallId {
@@ -65,6 +69,13 @@ pub(crate) struct CallId {
     pub(crate) number: u64,
     /// Whether the request opens a session. If so, the session retains the outcome after eviction.
     pub(crate) opens: bool,
+}
+
+impl CallId {
+    /// Whether a later request with the same key has the same operation.
+    pub(crate) const fn is_retried_by(&self, later: &Self) -> bool {
+        self.digest == later.digest || self.digest == UNKNOWN_DIGEST
+    }
 }
 
 /// A completed request and its outcome. `O` is a reference while the record is being encoded.

@@ -21,8 +21,7 @@ impl Machine {
         locks: &[&LockName],
     ) -> Option<Reply> {
         if let Some(first) = self.dedup.waiting.get(&call.key).copied() {
-            let is_same_operation = first.call.digest == call.digest;
-            let queued = if is_same_operation {
+            let queued = if first.call.is_retried_by(&call) {
                 self.attach_again(locks, first.ticket)
             } else {
                 None
@@ -45,7 +44,7 @@ impl Machine {
             }
             return None;
         };
-        if record.call.digest != call.digest {
+        if !record.call.is_retried_by(&call) {
             return Some(self.reply(Outcome::Refused(Refusal::RequestIdReused)));
         }
 

@@ -8,6 +8,8 @@
 //!
 //! The new cluster skips ahead in its fencing tokens and revisions, so that it does not reuse any
 //! that the old cluster has issued ([`Machine::skip_numbers`]).
+//!
+//! Data in an earlier format is converted by [`migration`] while it is read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +17,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use lockring_core::{
-    Command, EndSession, Entry, Event, Machine, NodeId, Op, Reason, SessionId, limits,
+    Command, EndSession, Entry, Event, Machine, NodeId, Op, Reason, SessionId, SnapshotSummary,
+    limits,
 };
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, LogIdOptionExt};
@@ -28,6 +31,7 @@ use crate::consensus::raft::{
     LogEntry, LogId, Member, Membership, SnapshotMeta, Vote, seed_counters_if_first_entry,
 };
 use crate::consensus::wire;
+use crate::migration;
 use crate::network::ClusterIncarnation;
 use crate::storage::disk::Disk;
 use crate::storage::snapshots::{LatestSnapshot, SnapshotError, SnapshotReader, Snapshots};
@@ -47,6 +51,10 @@ pub struct SavedState {
     /// Why entries may be missing from the end of the log, such as a missing WAL segment, as a
     /// message for the operator. `None` if no loss was detected.
     pub lost_end: Option<String>,
+    /// The revision of the snapshot, or 0 if there is none.
+    pub snapshot_revision: u64,
+    /// The events of the log entries after the snapshot.
+    pub events: Vec<Event>,
     /// The last log entry that `machine` includes.
     last_applied: Option<LogId>,
 }
@@ -58,10 +66,14 @@ impl SavedState {
         Self::from_snapshot(reader)
     }
 
-    fn from_snapshot(reader: SnapshotReader) -> io::Result<Self> {
-        let meta = snapshot::read_meta(&reader)?;
+    fn from_snapshot(mut reader: SnapshotReader) -> io::Result<Self> {
+        let meta = read_meta(&mut reader)?;
+        let state = migration::state(snapshot::read_payload(reader)?)?;
+        let machine = Machine::thaw(&state).map_err(io::Error::other)?;
         Ok(Self {
-            machine: snapshot::read_machine(reader)?,
+            snapshot_revision: machine.revision(),
+            events: Vec::new(),
+            machine,
             members: members(&meta.last_membership),
             wall_ms: 0,
             lost_end: None,
@@ -89,6 +101,8 @@ impl SavedState {
             Some(snapshot) => Self::from_snapshot(snapshot)?,
             None => Self {
                 machine: Machine::new(),
+                snapshot_revision: 0,
+                events: Vec::new(),
                 members: BTreeMap::new(),
                 wall_ms: 0,
                 lost_end: None,
@@ -99,7 +113,7 @@ impl SavedState {
         let next = saved.last_applied.next_index();
         let log = ReadOnlyLog::open(&**disk, &dir.join(WAL_DIR), next).map_err(io::Error::other)?;
         for index in next..log.entries().end {
-            let entry: LogEntry = store::decode(&log.read(index)?)?;
+            let entry: LogEntry = store::decode(&migration::log_entry(&log.read(index)?)?)?;
             // If the WAL segment that recorded a truncation is lost, the truncated entries
             // reappear. Stop at an entry that cannot follow the current state, such as an entry
             // from an earlier term than the snapshot.
@@ -122,7 +136,8 @@ impl SavedState {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => {
                 let entry_term = entry.log_id.leader_id.term;
-                self.machine.apply(entry_term, proposal.entry());
+                let applied = self.machine.apply(entry_term, proposal.entry());
+                self.events.extend(applied.events);
                 self.wall_ms = proposal.entry().stamp.wall_ms;
             }
             EntryPayload::Membership(membership) => {
@@ -191,22 +206,18 @@ impl SavedState {
     /// The incarnation of the cluster that this state was read from.
     #[must_use]
     pub fn cluster_incarnation(&self) -> ClusterIncarnation {
-        self.members
-            .values()
-            .next()
-            .map(|member| member.cluster_incarnation)
-            .unwrap_or_default()
+        cluster_incarnation(&self.members)
     }
 
     /// Writes the log and the snapshot of a new cluster to `dir`, with node `id` as the only
-    /// member.
+    /// member. Returns the state of the new cluster.
     pub fn create_cluster(
         mut self,
         disk: Arc<dyn Disk>,
         dir: &Path,
         id: NodeId,
         mut member: Member,
-    ) -> io::Result<()> {
+    ) -> io::Result<Machine> {
         // Do not carry over node replacements that the old cluster had not finished.
         member.rejoining.clear();
         self.end_ring_sessions();
@@ -246,8 +257,45 @@ impl SavedState {
             let frozen = self.machine.freeze();
             files.write(&name, &wire::encode(&meta), |sink| frozen.encode(sink))
         };
-        write_snapshot().map_err(io::Error::other)
+        write_snapshot().map_err(io::Error::other)?;
+        Ok(self.machine)
     }
+}
+
+/// Verifies the checksums of a backup, and returns its cluster and the summary in its header.
+/// Unlike [`SavedState::from_backup`], this keeps only one chunk in memory.
+///
+/// The error has the kind `InvalidData` if the file is not a backup or is damaged.
+pub fn inspect_backup(path: &Path) -> io::Result<(ClusterIncarnation, SnapshotSummary)> {
+    let verify = || {
+        let mut reader = SnapshotReader::of_file(path)?;
+        reader.check()?;
+        Ok((reader.next_chunk()?.unwrap_or_default(), reader))
+    };
+    let (start, mut reader) = verify().map_err(|error| match error {
+        SnapshotError::Corrupt { .. } => io::Error::new(io::ErrorKind::InvalidData, error),
+        _ => io::Error::other(error),
+    })?;
+    // The file is intact, so from here on, an error means that its format is not supported.
+    let meta = read_meta(&mut reader).map_err(io::Error::other)?;
+    let header = migration::state_header(&start).map_err(io::Error::other)?;
+    let summary = SnapshotSummary::parse(&header).map_err(io::Error::other)?;
+    Ok((
+        cluster_incarnation(&members(&meta.last_membership)),
+        summary,
+    ))
+}
+
+fn read_meta(reader: &mut SnapshotReader) -> io::Result<SnapshotMeta> {
+    reader.meta = migration::snapshot_meta(&reader.meta)?.into_owned().into();
+    snapshot::read_meta(reader)
+}
+
+fn cluster_incarnation(members: &BTreeMap<NodeId, Member>) -> ClusterIncarnation {
+    let first = members.values().next();
+    first
+        .map(|member| member.cluster_incarnation)
+        .unwrap_or_default()
 }
 
 fn members(stored: &Membership) -> BTreeMap<NodeId, Member> {

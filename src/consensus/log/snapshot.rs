@@ -244,10 +244,15 @@ pub(crate) fn read_meta(reader: &SnapshotReader) -> io::Result<SnapshotMeta> {
 }
 
 /// Reads and decodes the state machine in a snapshot file. This function blocks.
-pub(crate) fn read_machine(mut reader: SnapshotReader) -> io::Result<Machine> {
+pub(crate) fn read_machine(reader: SnapshotReader) -> io::Result<Machine> {
+    Machine::thaw(&read_payload(reader)?).map_err(io::Error::other)
+}
+
+/// Reads the encoded state machine in a snapshot file. This function blocks.
+pub(crate) fn read_payload(mut reader: SnapshotReader) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while let Some(chunk) = reader.next_chunk().map_err(to_io_error)? {
         bytes.extend_from_slice(&chunk);
     }
-    Machine::thaw(&bytes).map_err(io::Error::other)
+    Ok(bytes)
 }

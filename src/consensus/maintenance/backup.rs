@@ -25,7 +25,7 @@ use crate::storage::snapshots;
 /// How long a request waits for an earlier backup to end.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which the receiver must read the whole backup.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
+pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A backup that is being sent. [`crate::consensus::SavedState::from_backup`] reads the file.
 #[derive(Debug)]
@@ -100,8 +100,8 @@ async fn forward(mut from: mpsc::Receiver<Vec<u8>>, to: mpsc::Sender<Vec<u8>>) {
             && to.send(bytes).await.is_ok()
         {}
     };
-    if timeout(TRANSFER_TIMEOUT, all).await.is_err() {
-        let timeout_s = TRANSFER_TIMEOUT.as_secs();
+    if timeout(BACKUP_TIMEOUT, all).await.is_err() {
+        let timeout_s = BACKUP_TIMEOUT.as_secs();
         tracing::warn!(
             timeout_s,
             "aborted a backup, because its receiver is too slow"

@@ -136,7 +136,7 @@ async fn recovered_node_can_have_new_addresses() {
 
 #[tokio::test]
 async fn cluster_is_restored_from_a_backup() {
-    for keep_sessions in [false, true] {
+    for keep_sessions in [true, false] {
         let mut cluster = three_nodes().await;
         let caller = Caller::of(&cluster);
         let session = caller.open("holder").await;
@@ -154,7 +154,7 @@ async fn cluster_is_restored_from_a_backup() {
         // The same address under a different host name, to test `--peer`.
         let peer = cluster.peer(1).replace("127.0.0.1", "localhost");
         let mut restore = vec!["restore", &backup, "--config", &config, "--peer", &peer];
-        restore.extend(keep_sessions.then_some("--keep-sessions"));
+        restore.extend((!keep_sessions).then_some("--end-sessions"));
         // The data directory must be empty.
         let refused = lockring(&restore);
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");

@@ -1,6 +1,7 @@
 //! Tests with real lockring processes.
 
 mod audit;
+mod backups;
 mod client;
 mod commands;
 mod connections;
@@ -18,6 +19,7 @@ mod interrupted;
 mod lease_loss;
 mod links;
 mod lost_data;
+mod migration;
 mod on_call;
 mod once_per;
 mod outage;

@@ -20,7 +20,7 @@ async fn start_node() -> Cluster {
 }
 
 /// Runs a shell command in a version's directory. `$data` is the node's data directory.
-fn run(cluster: &Cluster, folder: &Path, command: &str) {
+pub(super) fn run(cluster: &Cluster, folder: &Path, command: &str) {
     let ran = snippets::command(&cluster.endpoints())
         .args(["-euc", command])
         .env("data", cluster.data_dir(1))
@@ -64,7 +64,7 @@ async fn write(folder: &Path) {
 }
 
 /// Checks that the node's state includes the lock and the ring that [`write()`] created.
-async fn check(cluster: &Cluster) {
+pub(super) async fn check(cluster: &Cluster) {
     let caller = Caller::of(cluster);
     let held = async || caller.held_fence("held").await;
     // `write` acquired the lock, released it and acquired it again.

@@ -23,6 +23,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "storage",
         &["core", "planted", "invariant", "random", "latency", "clock"],
     ),
+    ("migration", &["core", "storage::history"]),
     ("config", &["core"]),
     (
         "network",
@@ -39,6 +40,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "latency",
             "clock",
             "storage",
+            "migration",
             "network",
             "watch",
         ],
@@ -97,6 +99,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "duration",
             "log_queue",
             "storage",
+            "migration",
             "network",
             "config",
             "consensus",

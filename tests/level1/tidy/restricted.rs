@@ -42,7 +42,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("openraft_rt", &["src/consensus/"]),
     ("mlua", &["src/redis/"]),
     ("sha1", &["core/src/", "src/redis/"]),
-    ("sled", &["src/storage/"]),
+    ("sled", &["src/storage/", "src/migration/"]),
     (
         "tokio_postgres",
         &[
