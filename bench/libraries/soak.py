@@ -39,18 +39,45 @@ every_entries = 10000
 # would take most of the run to reach it.
 ENDED_SESSIONS = 16384
 # The measurements. Between the second and the last quarter of the run, each may grow by 3% plus its
-# allowance in `NOISE` before the test reports a leak.
-MEMORY = "memory, MiB"
+# allowance in `NOISE` before the test reports a leak. `HEAP` has a limit per hour instead.
+HEAP = "allocated, MiB"
+MEMORY = "resident, MiB"
 DESCRIPTORS = "descriptors"
 DISK = "disk, MiB"
 LATENCY = "p99, ms"
 NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 64, LATENCY: 10}
+HEAP_MIB_PER_HOUR_MAX = 0.5
+# The processes that allocate all their memory with `malloc`. Their resident memory is not checked,
+# because it includes the free memory that glibc keeps in the arena of each thread.
+NATIVE = {"node 1", "node 2", "node 3", "cache 1", "cache 2", "Rust"}
+# This process has a planted leak of 1 MiB per hour. The test fails unless it finds that leak in
+# the series `CONTROL`. The series with the name of the process has the leaked bytes subtracted.
+LEAKING = "node 2"
+CONTROL = f"{LEAKING} with its planted leak"
 # The faults restart these processes, so their memory use shows only how long ago that happened.
 RESTARTED = {"node 3", "cache 2"}
 SAMPLES = 240
 FAULTS = 40
 # The minimum duration for leak detection. In a shorter run, the warm-up looks like a leak.
 MINUTES_MIN = 60
+
+
+class Measured(Deployment):
+    """A deployment whose native processes report their allocated memory; see `heap.c`."""
+
+    def start(self, name, command, **variables):
+        if name in NATIVE:
+            preload = ["env", f"LD_PRELOAD={Path('target/libraries/heap.so').absolute()}"]
+            command = [*preload, *command]
+            variables["HEAP_LOG"] = str(self.heap_log(name))
+            # glibc counts the freed blocks in the cache of each thread as allocated.
+            variables["GLIBC_TUNABLES"] = "glibc.malloc.tcache_count=0"
+        if name == LEAKING:
+            variables["HEAP_LEAK"] = "1"
+        return super().start(name, command, **variables)
+
+    def heap_log(self, name):
+        return self.folder / f"{name}.heap"
 
 
 class Soak:
@@ -65,7 +92,9 @@ class Soak:
         #: The seconds of each program's pairs since the last sample.
         self.times = defaultdict(list)
         #: Pairs of a minute and a value, by figure and process.
-        self.series = {figure: defaultdict(list) for figure in NOISE}
+        self.series = {figure: defaultdict(list) for figure in (HEAP, *NOISE)}
+        #: How much of each heap log has been read.
+        self.heap_offsets = Counter()
         self.members = (f"cache-{nth}" for nth in itertools.count())
 
     def succeed(self, load, what):
@@ -199,6 +228,21 @@ class Soak:
                 self.times[name].clear()
             for figure, value in values.items():
                 self.series[figure][name].append((minute, value))
+            if name in NATIVE:
+                self.sample_heap(name, minute)
+
+    def sample_heap(self, name, minute):
+        """Records the least memory that a process had allocated since the last sample."""
+        with suppress(FileNotFoundError), self.deployment.heap_log(name).open() as log:
+            log.seek(self.heap_offsets[name])
+            reports = [[int(number) / 2**20 for number in line.split()] for line in log.readlines()]
+            self.heap_offsets[name] = log.tell()
+            if not reports:
+                return
+            allocated, planted = min(reports)
+            self.series[HEAP][name].append((minute, allocated - planted))
+            if name == LEAKING:
+                self.series[HEAP][CONTROL].append((minute, allocated))
 
     def run(self, minutes, programs):
         if minutes >= MINUTES_MIN:
@@ -245,15 +289,51 @@ def keeps_growing(figure, values):
     return level(values[-size:]) > 1.03 * level(values[size : 2 * size]) + NOISE[figure]
 
 
+def heap_growth(points):
+    """How fast the least allocated memory rises from the second to the last quarter, per hour.
+
+    Buffers and caches come and go, but only a leak raises the minimum.
+
+    >>> heap_growth([(minute, 40 + minute / 60 + minute % 5) for minute in range(120)])
+    1.0
+    """
+    size = len(points) // 4
+    second, last = points[size : 2 * size], points[-size:]
+    growth = min(value for _, value in last) - min(value for _, value in second)
+    return growth / ((last[0][0] - second[0][0]) / 60)
+
+
+def find_leaks(series):
+    """Prints the growth of each heap, and returns a message for each failed check."""
+    failures = []
+    for name, points in series[HEAP].items():
+        if name not in RESTARTED:
+            growth = heap_growth(points)
+            print(f"{name}: {growth:+.2f} MiB per hour")
+            is_leaking = growth > HEAP_MIB_PER_HOUR_MAX
+            if name == CONTROL and not is_leaking:
+                failures.append(f"The check has missed the leak that was planted in {LEAKING}")
+            elif name != CONTROL and is_leaking:
+                failures.append(f"Possible leak in {name}: its allocated memory keeps growing")
+    return failures + [
+        f"Possible leak in {name}: the measurement '{figure}' keeps growing"
+        for figure in NOISE
+        for name, points in series[figure].items()
+        if not (figure == MEMORY and name in NATIVE)
+        and keeps_growing(figure, [value for _, value in points])
+    ]
+
+
 def plot(series, path):
     pyplot.rcParams["svg.fonttype"] = "none"
-    picture, plots = pyplot.subplots(len(series), sharex=True, figsize=(9, 10))
-    colors = {name: f"C{nth}" for nth, name in enumerate(series[MEMORY])}
+    picture, plots = pyplot.subplots(len(series), sharex=True, figsize=(9, 12))
+    colors = {name: f"C{nth}" for nth, name in enumerate(series[MEMORY])} | {CONTROL: "black"}
     for axes, (figure, lines) in zip(plots, series.items()):
         for name, points in lines.items():
             axes.plot(*zip(*points), label=name, color=colors[name], linewidth=1)
         axes.set(ylabel=figure, **({"yscale": "log"} if figure == LATENCY else {"ylim": 0}))
-    plots[0].legend(ncols=5, loc="lower center", bbox_to_anchor=(0.5, 1))
+    lines = {line.get_label(): line for axes in plots for line in axes.lines}
+    plots[0].legend(handles=lines.values(), ncols=4, loc="lower center", bbox_to_anchor=(0.5, 1))
     plots[-1].set_xlabel("minutes")
     picture.savefig(path, bbox_inches="tight")
 
@@ -276,7 +356,7 @@ def main():
     options = parser.parse_args()
     # Use as many worker threads as a node starts by default on a large host.
     os.environ.setdefault("LOCKRING_WORKERS", "8")
-    with Deployment(SETTINGS) as deployment:
+    with Measured(SETTINGS) as deployment:
         # Otherwise, each connection of redis-py would load all the CAs of the system.
         os.environ["SSL_CERT_FILE"] = deployment.ca
         soak = Soak(deployment, options.rate)
@@ -291,14 +371,7 @@ def main():
         print("No guarantee was violated.")
         print(f"Leak detection was skipped, because it needs at least {MINUTES_MIN} minutes.")
         return
-    growing = [
-        f"Possible leak in {name}: the measurement '{figure}' keeps growing"
-        for figure, lines in soak.series.items()
-        for name, points in lines.items()
-        if not (figure == MEMORY and name in RESTARTED)
-        and keeps_growing(figure, [value for _, value in points])
-    ]
-    sys.exit("\n".join(growing) or None)
+    sys.exit("\n".join(find_leaks(soak.series)) or None)
 
 
 if __name__ == "__main__":
