@@ -8,3 +8,4 @@ mod support;
 
 mod latency;
 mod libraries;
+mod upgrade;

@@ -5,6 +5,7 @@
 //!
 //! In the upgrade to the next version, the old version is the binary that `LOCKRING_OLD` specifies,
 //! or the current build by default. `tests/level3/package` sets the variable to a release binary.
+//! `tests/level3/upgrade` upgrades from the binary of an earlier commit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -28,7 +28,9 @@ def run(command, check=True):
 
 
 def line_with(words):
-    (line,) = [line for line in re.findall("^(?:helm|kubectl) .*", GUIDE, re.M) if words in line]
+    (line,) = [
+        line for line in re.findall("^(?:helm|kubectl|[(]umask) .*", GUIDE, re.M) if words in line
+    ]
     return line.replace("registry.example.com/", "")
 
 
