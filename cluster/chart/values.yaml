@@ -116,7 +116,7 @@ resources:
   limits: { memory: 2Gi }
 
 admin:
-  # Resources of the admin pod and of backup pods. A backup pod loads all data to verify the backup.
+  # Resources of the admin pod and of backup pods.
   resources:
     requests: { cpu: 10m, memory: 64Mi }
     limits: { memory: 2Gi }

@@ -50,7 +50,8 @@ else
 fi
 backup=${1:-$(ls *.backup | tail -n 1)}
 lockring restore "$backup" --trial --data-dir /tmp/trial --cluster-id trial --id 1 \
-    --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure
+    --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure >/tmp/trial.log
+head -n 1 /tmp/trial.log
 echo "$backup"
 {{- end }}
 
@@ -75,8 +76,8 @@ data:
     {{- $volumes = dict "/backups" $backups }}
     {{- include "lockring.task" (list . "check" (include "lockring.check" .) $volumes) | indent 4 }}
   rehearse.yaml: |
-    {{- $script := `lockring restore "/backups/$1" --keep-sessions --config /etc/lockring/node-1.toml` }}
-    {{- include "lockring.task" (list . "rehearse" (print $script " --data-dir /tmp/data") $volumes) | indent 4 }}
+    {{- $script := `lockring restore "/backups/$1" --config /etc/lockring/node-1.toml` }}
+    {{- include "lockring.task" (list . "rehearse" (print $script " --data-dir /tmp/data >/dev/null") $volumes) | indent 4 }}
   restore.yaml: |
     {{- $volumes = dict "/backups" $backups "/var/lib/lockring" (print $data 1) }}
     {{- include "lockring.task" (list . "restore" $script $volumes) | indent 4 }}
