@@ -133,7 +133,7 @@ async fn cluster_and_cache_are_upgraded_from_the_previous_version_under_load() {
     for (id, binary) in [(1, NEW), (1, &*old), (1, NEW), (2, NEW)] {
         restart_with(&mut cluster, id, binary).await;
         for leader in [id, 3] {
-            let transfer = async || client.admin().transfer_leadership(Some(leader)).await.ok();
+            let transfer = async || client.admin().transfer_leader(Some(leader)).await.ok();
             wait_for("a transfer", TIMEOUT, transfer).await.unwrap();
             load.wait_for_progress(&mut tasks).await;
         }
