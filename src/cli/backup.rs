@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use lockring_client::wire::route;
 use lockring_client::{Client, Connection};
+use rustix::fs::OFlags;
 use tokio::time::timeout;
 
 use super::options::Endpoints;
@@ -151,6 +152,7 @@ fn create_partial(path: &Path) -> anyhow::Result<File> {
         .create(true)
         .truncate(false)
         .mode(0o600)
+        .custom_flags(OFlags::NOFOLLOW.bits().cast_signed())
         .open(path)
         .with_context(cannot_write)?;
 
@@ -163,6 +165,8 @@ fn create_partial(path: &Path) -> anyhow::Result<File> {
     if is_locked || inode(fs::metadata(path)) != inode(file.metadata()) {
         anyhow::bail!("another backup is writing {}", path.display());
     }
+    // An existing file may have any mode. Some file systems have no modes, so ignore errors.
+    let _ = file.set_permissions(fs::Permissions::from_mode(0o600));
     file.set_len(0).with_context(cannot_write)?;
     Ok(file)
 }

@@ -9,7 +9,7 @@ use super::exit::Exit;
 use super::restore::with_exit_code;
 use super::{print, timestamp};
 use crate::config::Member;
-use crate::server::data::Survivor;
+use crate::server::data::{self, Survivor};
 
 /// Recover from a lost quorum by rebuilding the cluster from one node
 ///
@@ -54,6 +54,7 @@ pub(super) struct Recover {
 
 impl Recover {
     pub(super) fn run(self) -> anyhow::Result<()> {
+        data::make_new_files_private();
         let mut survivor = Survivor::open(&self.data_dir).map_err(with_exit_code)?;
         let member = &mut survivor.member;
         let api = self.api.as_ref().unwrap_or(&member.api);
@@ -68,6 +69,12 @@ impl Recover {
         print_summary(&survivor)?;
         if survivor.has_earlier_format {
             print::line("the data has an earlier format, and will be migrated")?;
+        }
+        if !survivor.others.is_empty() {
+            print::line(
+                "Recover only one node, the one with the highest revision. Erase the data of the \
+                 other members.",
+            )?;
         }
         if let Some(reason) = &survivor.lost_end {
             print::message(format_args!(

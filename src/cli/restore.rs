@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use rustix::fs::Mode;
-use rustix::process::umask;
 use tempfile::NamedTempFile;
 
 use super::exit::Exit;
@@ -22,8 +20,8 @@ use crate::server::data::{self, DataError, RestoreOptions};
 ///
 /// The sessions in the backup keep their locks, and expire unless their clients renew them. Leases
 /// that were granted after the backup are lost, and leases that were released after the backup are
-/// held again. The command lists the leases and waiters with a TTL above one minute or without
-/// expiry, with the commands that end them.
+/// held again. The command lists the leases and waiters that may not expire soon, with the commands
+/// that end them.
 ///
 /// Fencing tokens continue far above the tokens in the backup. No token is issued twice, provided
 /// that this host's clock is correct.
@@ -82,8 +80,7 @@ impl Restore {
             *member = Member::parse(id, api, peer).map_err(Exit::usage)?;
         }
 
-        // The data contains session IDs, which are credentials, so make new files private.
-        umask(Mode::RWXG | Mode::RWXO);
+        data::make_new_files_private();
         let input = if self.backup == Path::new("-") {
             Some(copy_stdin_to_file()?)
         } else {
@@ -110,12 +107,13 @@ impl Restore {
                 "kept, except those of ring members"
             }
         ))?;
-        if commands.is_empty() {
+        // After a trial, the commands would end the same leases in the original cluster.
+        if commands.is_empty() || self.trial {
             return Ok(());
         }
         print::line(format_args!(
-            "\nThese waiters and leases have a long TTL or no expiry, and may have ended after the \
-             backup was taken.\nOnce the node is running, run the command for each one that its \
+            "\nThese waiters and leases may have ended after the backup was taken, and may not \
+             expire soon.\nOnce the node is running, run the command for each one that its \
              owner no longer uses:\n{}",
             commands.join("\n")
         ))

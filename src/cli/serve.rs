@@ -6,8 +6,6 @@ use std::sync::Arc;
 
 use clap::Args;
 use clap::builder::PossibleValue;
-use rustix::fs::Mode;
-use rustix::process::umask;
 
 use super::exit::{Exit, FAILURE};
 use crate::config::{Config, ConfigError, Draft, Member, Setting};
@@ -137,8 +135,7 @@ impl Serve {
         enable_planted_bug()?;
 
         let config = self.settings.resolve().map_err(Exit::usage)?;
-        // The data contains session IDs, which are credentials, so make new files private.
-        umask(Mode::RWXG | Mode::RWXO);
+        server::data::make_new_files_private();
         let shutdown = Shutdown::new(self.exit_with_parent);
         let read_config = Arc::new(move || self.settings.resolve());
         // The server has already logged the error.

@@ -230,6 +230,12 @@ pub fn restore<T>(
     Ok((contents, describe(&machine)))
 }
 
+/// Sets the process's umask so that only the owner can access new files. A node's data contains
+/// session IDs, which are credentials.
+pub fn make_new_files_private() {
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+}
+
 /// Checks that this host's clock is not behind the latest timestamp in the data, and sleeps until
 /// the clock has caught up if the difference is small.
 ///

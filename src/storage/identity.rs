@@ -115,7 +115,9 @@ pub enum IdentityError {
     /// The directory has log format 5, which only `lockring recover` can read.
     #[error(
         "data directory {dir} has the format of an earlier version of lockring. To migrate the \
-         cluster, stop all nodes and run `lockring recover --data-dir {dir}` on one of them; see \
+         cluster, stop all nodes, and run `lockring recover` on only one of them, the one with the \
+         highest revision. If another node has been migrated, erase this directory instead. \
+         `lockring recover --data-dir {dir}` prints the revision before it asks to continue; see \
          docs/operations/upgrades.md",
         dir = dir.display()
     )]

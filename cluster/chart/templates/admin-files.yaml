@@ -50,8 +50,7 @@ else
 fi
 backup=${1:-$(ls *.backup | tail -n 1)}
 lockring restore "$backup" --trial --data-dir /tmp/trial --cluster-id trial --id 1 \
-    --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure >/tmp/trial.log
-head -n 1 /tmp/trial.log
+    --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure
 echo "$backup"
 {{- end }}
 

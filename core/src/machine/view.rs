@@ -79,6 +79,14 @@ impl Machine {
         self.sessions.get(session).map_or(0, |row| row.leases)
     }
 
+    /// Returns whether a live session can acquire further locks, because it was not opened for a
+    /// single lease.
+    #[must_use]
+    pub fn is_reusable(&self, session: SessionId) -> bool {
+        let row = self.sessions.get(session);
+        row.is_some_and(|row| row.state == State::Open)
+    }
+
     /// Returns whether a session holds the lease with this fencing token on a lock.
     #[must_use]
     pub fn holds(&self, session: SessionId, lock: &LockName, fence: Fence) -> bool {

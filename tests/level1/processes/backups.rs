@@ -75,6 +75,14 @@ async fn backup_is_written_through_links_and_streamed_to_pipes() {
     // The target does not exist at first.
     sh(&cluster, "lockring backup --output latest");
     let first = fs::read(path("volume/backup")).unwrap();
+    // Leftovers under the temporary name are neither followed nor trusted to be private.
+    symlink("unrelated", path("volume/backup.part")).unwrap();
+    let refused = try_sh(&cluster, "lockring backup --output latest");
+    assert!(!refused.status.success() && !path("volume/unrelated").exists());
+    sh(
+        &cluster,
+        "cd volume; rm backup.part; touch backup.part; chmod 644 backup.part",
+    );
     sh(
         &cluster,
         "lockring acquire a --no-expiry; lockring backup --output latest",
@@ -116,7 +124,16 @@ async fn restore_keeps_locks_and_prints_the_commands_that_end_long_leases() {
         lockring acquire deploy --ttl 1h --owner ci
         lockring acquire short --ttl 1m"#;
     sh(&cluster, holders);
-    let waiter = json!({"no_expiry": true, "owner": "next", "wait_ms": LONG_MS});
+    // The client may renew this session forever. The waiting session also has a lease.
+    let opened = caller
+        .post("/v1/sessions", &fresh_key(), json!({"ttl_ms": 60_000}))
+        .await;
+    caller
+        .acquire(opened.body["session"].as_str().unwrap(), "renewed", 0)
+        .await;
+    let session = caller.open("next").await;
+    caller.acquire(&session, "second", 0).await;
+    let waiter = json!({"session": session, "wait_ms": LONG_MS});
     let path = "/v1/locks/deploy/acquire";
     let request = json!({"path": path, "body": waiter, "idempotency_key": fresh_key()});
     let batch = cluster
@@ -126,6 +143,10 @@ async fn restore_keeps_locks_and_prints_the_commands_that_end_long_leases() {
     batch.unwrap().expect(200).unwrap();
     caller.wait_queued("deploy", 1).await;
     sh(&cluster, "lockring backup --output backup");
+
+    let trial = "lockring restore backup --trial --data-dir trial --cluster-id trial --id 1 \
+        --member 1=http://127.0.0.1:1,127.0.0.1:2";
+    assert!(!sh(&cluster, trial).contains("lockring "));
 
     let output = restore(&mut cluster).await;
     let long_lived = async || {
@@ -137,12 +158,12 @@ async fn restore_keeps_locks_and_prints_the_commands_that_end_long_leases() {
             .map(|it| it["lock"].clone());
         names.filter(|name| name != "short").collect::<Vec<_>>()
     };
-    assert_eq!(long_lived().await, [odd, "deploy"]);
+    assert_eq!(long_lived().await, [odd, "deploy", "renewed", "second"]);
     caller.wait_queued("deploy", 1).await;
 
     let is_command = |line: &&str| line.starts_with("lockring ");
     let commands: Vec<_> = output.lines().filter(is_command).collect();
-    assert_eq!(commands.len(), 3, "{output}");
+    assert_eq!(commands.len(), 4, "{output}");
     assert!(output.contains("owner ci, TTL 1h"), "{output}");
     sh(&cluster, &commands.join("\n"));
     assert_eq!(long_lived().await, [""; 0]);

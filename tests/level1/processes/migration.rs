@@ -76,9 +76,27 @@ async fn node_refuses_format_5_and_names_the_command_that_migrates_it() {
         mkdir $data/original; tar -xJf data.tar.xz -C $data/original
         test "$(sums $data/original)" = "$(sums $data/before-recovery-*)""#;
     run(&cluster, &folder, unchanged);
+    run(
+        &cluster,
+        &folder,
+        r#"cd $data; test -z "$(find wal snapshots history -perm /077)""#,
+    );
 
     restore(&mut cluster, &folder).await;
     check(&cluster).await;
+}
+
+#[tokio::test]
+async fn damaged_history_is_not_dropped_silently() {
+    let folder = fixtures("");
+    let cluster = old_node(&folder).await;
+    let script = r#"
+        dd if=/dev/zero of=$data/history/db bs=3000 count=1 conv=notrunc
+        if error=$(lockring recover --data-dir $data --yes 2>&1); then exit 1; fi
+        echo "$error" | grep 'cannot migrate the event history'
+        mv $data/history $data/damaged
+        lockring recover --data-dir $data --yes"#;
+    run(&cluster, &folder, script);
 }
 
 /// Rounds the durations that change as time passes to hours, and drops the gap that a recovery
