@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use clap::Args;
 use indicatif::HumanBytes;
 use lockring_client::wire::route;
 use lockring_client::{Client, Connection};
-use rustix::fs::OFlags;
 use tokio::time::timeout;
 
 use super::options::Endpoints;
@@ -142,33 +141,41 @@ fn publish(file: &File, bytes: u64, partial: &Path, path: &Path) -> anyhow::Resu
     ))
 }
 
-/// Creates the temporary file for the download, or truncates the file left by an interrupted
-/// download. The file remains locked until it is closed, so that a concurrent backup cannot write
-/// to it.
+/// Creates the temporary file for the download. The file remains locked until it is closed, so that
+/// a concurrent backup does not take it for a leftover.
 fn create_partial(path: &Path) -> anyhow::Result<File> {
     let cannot_write = || format!("cannot write {}", path.display());
+    // Delete what an interrupted download has left. Writing to that file would keep its owner, its
+    // mode and its other links.
+    if fs::symlink_metadata(path).is_ok_and(|leftover| leftover.is_file()) {
+        let leftover = OpenOptions::new()
+            .write(true)
+            .open(path)
+            .with_context(cannot_write)?;
+        lock_partial(&leftover, path)?;
+        fs::remove_file(path).with_context(cannot_write)?;
+    }
+
     let file = OpenOptions::new()
         .write(true)
-        .create(true)
-        .truncate(false)
+        .create_new(true)
         .mode(0o600)
-        .custom_flags(OFlags::NOFOLLOW.bits().cast_signed())
         .open(path)
         .with_context(cannot_write)?;
+    lock_partial(&file, path)?;
+    Ok(file)
+}
 
+/// Locks a temporary file, unless a concurrent backup is using it.
+fn lock_partial(file: &File, path: &Path) -> anyhow::Result<()> {
     // Ignore other errors, because some file systems do not support locking.
     let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-    // A concurrent backup may have completed between the `open` and the `try_lock`. It has then
-    // renamed the file, and truncating the file would destroy the finished backup. Detect this by
-    // checking that `path` still refers to the open inode.
+    // A concurrent backup may have renamed or replaced the file since it was opened.
     let inode = |metadata: io::Result<fs::Metadata>| metadata.ok().map(|file| file.ino());
     if is_locked || inode(fs::metadata(path)) != inode(file.metadata()) {
         anyhow::bail!("another backup is writing {}", path.display());
     }
-    // An existing file may have any mode. Some file systems have no modes, so ignore errors.
-    let _ = file.set_permissions(fs::Permissions::from_mode(0o600));
-    file.set_len(0).with_context(cannot_write)?;
-    Ok(file)
+    Ok(())
 }
 
 /// The directory that contains `path`, which is `.` for a bare file name.

@@ -72,8 +72,8 @@ impl Recover {
         }
         if !survivor.others.is_empty() {
             print::line(
-                "Recover only one node, the one with the highest revision. Erase the data of the \
-                 other members.",
+                "Recover only one node, the one with the highest term and, within that term, the \
+                 highest revision. Erase the data of the other members.",
             )?;
         }
         if let Some(reason) = &survivor.lost_end {
@@ -87,11 +87,19 @@ impl Recover {
         }
 
         let progress = print::progress("writing the new data");
-        let old_data_dir = survivor.recover().map_err(with_exit_code)?;
+        let recovered = survivor.recover().map_err(with_exit_code)?;
         drop(progress);
+        if let Some(lost) = recovered.lost_history {
+            print::message(format_args!(
+                "warning: the event history lacks the revisions {} to {}. It is damaged, or the \
+                 node had not saved them. The locks and sessions are not affected.",
+                lost.start(),
+                lost.end()
+            ));
+        }
         print::line(format_args!(
             "node {id} is now the only member of cluster {cluster}; its old data is in {}",
-            old_data_dir.display()
+            recovered.old_data_dir.display()
         ))
     }
 }
@@ -102,12 +110,13 @@ fn print_summary(survivor: &Survivor) -> anyhow::Result<()> {
     let latest = survivor.latest_ms.map(timestamp::format);
     print::line(format_args!(
         "cluster {}, node {}; other members: {}\n\
-         newest entry: {}, revision {}\n\
+         newest entry: {}, term {}, revision {}\n\
          {} locks, {} sessions",
         survivor.cluster,
         survivor.id,
         others.join(", "),
         latest.as_deref().unwrap_or("time unknown"),
+        survivor.term,
         contents.revision,
         contents.locks,
         contents.sessions,

@@ -29,10 +29,6 @@ fn convert_database(from: &Path, to: &Path) -> io::Result<()> {
         config.cache_capacity(16 << 20).open()
     };
     let old = open(from)?;
-    // sled silently discards everything after a damaged part of its file.
-    if !old.contains_key(b"mformat")? {
-        return Err(invalid("the database is corrupt"));
-    }
     let new = open(to)?;
     for entry in old.iter() {
         let (key, value) = entry?;

@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -339,8 +340,8 @@ fn probe(address: SocketAddr) -> io::Result<()> {
 }
 
 /// Writes `events` to the event history in `dir`, as the events between the revisions `after` and
-/// `up_to`.
-fn record_history(dir: &Path, after: u64, up_to: u64, events: &[Event]) -> io::Result<()> {
+/// `up_to`. Returns the last revision that the history had before.
+fn record_history(dir: &Path, after: u64, up_to: u64, events: &[Event]) -> io::Result<u64> {
     // The node's limits are not known here, so delete nothing.
     let options = Options {
         events_max: u32::MAX.into(),
@@ -348,9 +349,11 @@ fn record_history(dir: &Path, after: u64, up_to: u64, events: &[Event]) -> io::R
         ..Options::default()
     };
     let history = History::open(&dir.join(HISTORY_DIR), options)?;
+    let recorded = history.sync().map_err(io::Error::other)?;
     history
         .record_all(after, up_to, events)
-        .map_err(io::Error::other)
+        .map_err(io::Error::other)?;
+    Ok(recorded)
 }
 
 /// The data of a surviving node whose cluster has lost its quorum.
@@ -367,6 +370,8 @@ pub struct Survivor {
     /// The time of the node's last log entry, in Unix milliseconds. `None` if no entry after the
     /// latest snapshot contains a timestamp.
     pub latest_ms: Option<u64>,
+    /// The Raft term of the node's last log entry.
+    pub term: u64,
     /// If the end of the node's Raft log may be missing, the reason why.
     pub lost_end: Option<String>,
     /// The node's own membership entry. The caller may change its addresses before the recovery.
@@ -413,6 +418,7 @@ impl Survivor {
             others: others.collect(),
             contents: Contents::of(&saved),
             latest_ms: Some(saved.wall_ms).filter(|ms| *ms > 0),
+            term: saved.term(),
             lost_end,
             cluster,
             id,
@@ -425,12 +431,11 @@ impl Survivor {
     }
 
     /// Converts the data directory into that of a new cluster, with this node as the only member.
-    /// Returns the directory to which the old data was moved.
     ///
     /// # Errors
     /// Fails if a member is still running, the host's clock is too far behind the data, disk I/O
     /// fails, or part of the old data cannot be moved.
-    pub fn recover(self) -> Result<PathBuf, DataError> {
+    pub fn recover(self) -> Result<Recovered, DataError> {
         check_clock(&self.saved)?;
         let peers = self
             .saved
@@ -477,9 +482,11 @@ impl Survivor {
             // because `open` would otherwise have finished that recovery.
             fs::remove_dir_all(&new).map_err(io_error("cannot write to", dir))?;
         }
-        if self.has_earlier_format {
-            stage_history(&history, &new, &self.saved)?;
-        }
+        let lost_history = if self.has_earlier_format {
+            stage_history(&history, &new, &self.saved)?
+        } else {
+            None
+        };
 
         let replace = || {
             self.saved
@@ -488,14 +495,33 @@ impl Survivor {
             finish_recovery(dir)
         };
         let old = replace().map_err(io_error("cannot write to", dir))?;
-        Ok(old.expect("the new data is complete"))
+        Ok(Recovered {
+            old_data_dir: old.expect("the new data is complete"),
+            lost_history,
+        })
     }
+}
+
+/// The result of [`Survivor::recover`].
+#[derive(Debug)]
+pub struct Recovered {
+    /// The directory to which the old data was moved.
+    pub old_data_dir: PathBuf,
+    /// The revisions that are missing at the end of a migrated history.
+    pub lost_history: Option<RangeInclusive<u64>>,
 }
 
 /// Converts a history in an earlier format, if it exists, and writes it to the staging directory
 /// `new`. Adds the latest events from the log, which the node may not have stored before it
 /// stopped.
-fn stage_history(history: &Path, new: &Path, saved: &SavedState) -> Result<(), DataError> {
+///
+/// Returns the revisions that neither contains. sled silently discards everything after a damaged
+/// part of its file.
+fn stage_history(
+    history: &Path,
+    new: &Path,
+    saved: &SavedState,
+) -> Result<Option<RangeInclusive<u64>>, DataError> {
     RealDisk
         .create_dir(new)
         .map_err(io_error("cannot create", new))?;
@@ -507,8 +533,9 @@ fn stage_history(history: &Path, new: &Path, saved: &SavedState) -> Result<(), D
         })?;
     }
     let revision = saved.machine.revision();
-    record_history(new, saved.snapshot_revision, revision, &saved.events)
-        .map_err(io_error("cannot write to", new))
+    let recorded = record_history(new, saved.snapshot_revision, revision, &saved.events)
+        .map_err(io_error("cannot write to", new))?;
+    Ok(Some(recorded + 1..=saved.snapshot_revision).filter(|lost| !lost.is_empty()))
 }
 
 /// Replaces a node's data with the data staged by a recovery, if the staged data is complete.

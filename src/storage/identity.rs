@@ -116,9 +116,9 @@ pub enum IdentityError {
     #[error(
         "data directory {dir} has the format of an earlier version of lockring. To migrate the \
          cluster, stop all nodes, and run `lockring recover` on only one of them, the one with the \
-         highest revision. If another node has been migrated, erase this directory instead. \
-         `lockring recover --data-dir {dir}` prints the revision before it asks to continue; see \
-         docs/operations/upgrades.md",
+         latest data. If another node has been migrated, erase this directory instead. \
+         `lockring recover --data-dir {dir}` shows how recent it is, and then asks to continue; \
+         see docs/operations/upgrades.md",
         dir = dir.display()
     )]
     EarlierFormat {

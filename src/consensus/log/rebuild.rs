@@ -203,6 +203,12 @@ impl SavedState {
         }
     }
 
+    /// The Raft term of the last entry.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.last_applied.map_or(0, |last| last.leader_id.term)
+    }
+
     /// The incarnation of the cluster that this state was read from.
     #[must_use]
     pub fn cluster_incarnation(&self) -> ClusterIncarnation {
@@ -225,7 +231,7 @@ impl SavedState {
         let generation_wall_ms = member.cluster_incarnation.generation;
         self.machine.skip_numbers(generation_wall_ms);
         // The new cluster's log starts after the old log: one term and one index later.
-        let term = self.last_applied.map_or(0, |last| last.leader_id.term) + 1;
+        let term = self.term() + 1;
         let index = self.last_applied.map_or(0, |last| last.index) + 1;
         let leader = openraft::alias::LeaderIdOf::<crate::consensus::raft::Types>::new(term, id);
         let snapshot_log_id = LogId::new(leader.to_committed(), index);

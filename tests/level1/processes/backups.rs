@@ -81,7 +81,7 @@ async fn backup_is_written_through_links_and_streamed_to_pipes() {
     assert!(!refused.status.success() && !path("volume/unrelated").exists());
     sh(
         &cluster,
-        "cd volume; rm backup.part; touch backup.part; chmod 644 backup.part",
+        "cd volume; rm backup.part; touch other; chmod 644 other; ln other backup.part",
     );
     sh(
         &cluster,
@@ -89,6 +89,7 @@ async fn backup_is_written_through_links_and_streamed_to_pipes() {
     );
     let second = fs::read(path("volume/backup")).unwrap();
     assert!(second.len() > first.len());
+    assert_eq!(fs::read(path("volume/other")).unwrap(), b"");
     assert!(path("latest").is_symlink() && path("volume/link").is_symlink());
     let mode = fs::metadata(path("latest")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);

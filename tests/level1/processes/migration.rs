@@ -88,14 +88,12 @@ async fn node_refuses_format_5_and_names_the_command_that_migrates_it() {
 
 #[tokio::test]
 async fn damaged_history_is_not_dropped_silently() {
-    let folder = fixtures("");
+    let folder = fixtures("busy");
     let cluster = old_node(&folder).await;
     let script = r#"
-        dd if=/dev/zero of=$data/history/db bs=3000 count=1 conv=notrunc
-        if error=$(lockring recover --data-dir $data --yes 2>&1); then exit 1; fi
-        echo "$error" | grep 'cannot migrate the event history'
-        mv $data/history $data/damaged
-        lockring recover --data-dir $data --yes"#;
+        dd if=/dev/zero of=$data/history/db bs=100 seek=1 count=1 conv=notrunc
+        lockring recover --data-dir $data --yes 2>$data/messages
+        grep 'the event history lacks' $data/messages"#;
     run(&cluster, &folder, script);
 }
 
