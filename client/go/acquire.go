@@ -220,7 +220,7 @@ func (c *Client) lock(
 	if err != nil {
 		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), err)
 	}
-	return newLock(s, names), nil
+	return newLock(s, names)
 }
 
 // acquire returns a session that holds the locks. If a session is lost before the locks are

@@ -90,10 +90,6 @@ type Client struct {
 	// active is canceled when Close is called.
 	active     context.Context
 	deactivate context.CancelCauseFunc
-	// releasing is the context of release requests. It outlives active, and is canceled when Close
-	// has finished or timed out.
-	releasing     context.Context
-	stopReleasing context.CancelCauseFunc
 
 	// deathScan starts the one-time scan for dead processes. deathScanDone is closed when the scan
 	// has finished or callers should stop waiting for it.
@@ -120,7 +116,6 @@ func New(config Config) (*Client, error) {
 		idle: make(map[poolKey][]*session),
 	}
 	c.active, c.deactivate = context.WithCancelCause(context.Background())
-	c.releasing, c.stopReleasing = context.WithCancelCause(context.Background())
 	return c, nil
 }
 
@@ -132,30 +127,32 @@ func defaultOwner() string {
 	return strings.ToValidUTF8(host[:min(len(host), ownerBytesMax-len(pid))], "") + pid
 }
 
-// Close releases all of the client's locks, so stop the work that they protect first. Waiting calls
-// and all subsequent calls fail with [ErrClosed]. Ring members leave their rings without handing
-// off their slots.
+// Close completes the releases that are in progress. Waiting calls and all subsequent calls fail
+// with [ErrClosed]. Ring members leave their rings without handing off their slots.
 //
-// During an outage, Close returns an error after 10 s. The locks are then released when their TTL
+// A lock that is still held is no longer renewed, and is reported as lost with an error that
+// matches both [ErrLost] and ErrClosed. Other clients can acquire it once it is unlocked or
 // expires.
+//
+// During an outage, Close returns an error after 10 s, and the releases continue in the background.
 func (c *Client) Close() error {
 	c.deactivate(ErrClosed)
 	c.mu.Lock()
 	sessions := slices.Collect(maps.Keys(c.sessions))
 	c.mu.Unlock()
+	sessions = slices.DeleteFunc(sessions, (*session).loseIfHeld)
 	for _, s := range sessions {
-		s.warnIfHeld("lockring: releasing a held lock because the client is closing")
 		s.close(ErrClosed, noPeriod)
 	}
 
 	var err error
-	for _, s := range sessions {
+	for i, s := range sessions {
 		_, isClosed := c.cluster.await(context.Background(), s.closing.done, retryTimeout)
 		if !isClosed {
-			// The cluster has served no request for retryTimeout. Abort all remaining releases, so
-			// that the other sessions do not each wait for the timeout again.
-			c.stopReleasing(ErrUnavailable)
-			<-s.closing.done
+			if slices.ContainsFunc(sessions[i:], func(s *session) bool { return !s.state.isIdle }) {
+				err = ErrUnavailable
+			}
+			break
 		}
 		// Report only failures that can leave a lock held. An idle session has no leases, and
 		// ErrLost means that the session or a lease had already ended.
@@ -164,7 +161,6 @@ func (c *Client) Close() error {
 		}
 	}
 
-	c.stopReleasing(ErrClosed)
 	for _, n := range c.cluster.nodes {
 		n.closeIdle()
 	}

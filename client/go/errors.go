@@ -31,8 +31,9 @@ var (
 )
 
 var (
-	errExpired = fmt.Errorf("%w: the session could not be renewed within its TTL", ErrLost)
-	errMaxHold = fmt.Errorf("%w: the lease reached its maximum hold time", ErrLost)
+	errExpired     = fmt.Errorf("%w: the session could not be renewed within its TTL", ErrLost)
+	errLostByClose = fmt.Errorf("%w: %w", ErrLost, ErrClosed)
+	errMaxHold     = fmt.Errorf("%w: the lease reached its maximum hold time", ErrLost)
 
 	errBroken = fmt.Errorf(
 		"%w: the lease no longer exists, usually because an operator broke the lock", ErrLost)

@@ -154,7 +154,7 @@ func TestObserverSeesEachLeader(t *testing.T) {
 	}
 }
 
-func TestCloseReleasesLocksAndEndsWaits(t *testing.T) {
+func TestCloseEndsWaitsButHandsOverNoHeldLock(t *testing.T) {
 	t.Parallel()
 	client := newClient(t, shared.endpoints, never)
 	other := newClient(t, shared.endpoints, never)
@@ -166,13 +166,15 @@ func TestCloseReleasesLocksAndEndsWaits(t *testing.T) {
 	}()
 	shared.waitForQueue(t, "closed")
 	expect(t, client.Close(), nil)
-	if holders, err := other.Holders(t.Context(), "closed"); err != nil || len(holders) > 0 {
+	if holders, err := other.Holders(t.Context(), "closed"); err != nil || len(holders) != 1 {
 		t.Error(holders, err)
 	}
 	_, later := client.TryLock(t.Context(), "closed")
 	for _, err := range []error{<-waiting, later, lock.Err(), lock.Unlock()} {
 		expect(t, err, lockring.ErrClosed)
 	}
+	expect(t, lock.Err(), lockring.ErrLost)
+	unlock(t, take(t, other, "closed"))
 	expect(t, client.Close(), nil)
 }
 

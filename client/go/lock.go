@@ -21,9 +21,13 @@ type Lock struct {
 	cleanup runtime.Cleanup
 }
 
-func newLock(s *session, names []string) *Lock {
+func newLock(s *session, names []string) (*Lock, error) {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
+	if context.Cause(s.held) == ErrClosed {
+		// Close has found no Lock for this session, and is releasing its leases.
+		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), ErrClosed)
+	}
 	s.state.label = label(names)
 	context.AfterFunc(s.held, func() {
 		if cause := context.Cause(s.held); errors.Is(cause, ErrLost) {
@@ -33,29 +37,21 @@ func newLock(s *session, names []string) *Lock {
 	})
 	l := &Lock{session: s, name: names[0], fence: s.state.fences[names[0]]}
 	l.cleanup = runtime.AddCleanup(l, (*session).onCollected, s)
-	return l
+	return l, nil
 }
 
 // onCollected runs when a Lock is garbage collected without Unlock. It does not release the lock: a
 // Lock can be collected right after its last use, while the protected work is still running.
 func (s *session) onCollected() {
-	s.warnIfHeld("lockring: lock was garbage collected without Unlock; it remains held " +
-		"until the client is closed")
+	if s.check() == nil {
+		s.client.cluster.log().Warn("lockring: lock was garbage collected without Unlock; it "+
+			"remains held until the client is closed", "lock", s.state.label)
+	}
 	// If the lock is lost later, clean up the session, but only after another TTL, so that the
 	// cluster has time to expire the session first.
 	context.AfterFunc(s.held, func() {
 		time.AfterFunc(s.ttl, func() { s.close(ErrUnlocked, noPeriod) })
 	})
-}
-
-// warnIfHeld logs a warning if the application still holds the locks of this session.
-func (s *session) warnIfHeld(message string) {
-	s.state.mu.Lock()
-	label := s.state.label
-	s.state.mu.Unlock()
-	if label != "" && s.check() == nil {
-		s.client.cluster.log().Warn(message, "lock", label)
-	}
 }
 
 // label formats lock names for errors and log messages.
@@ -108,9 +104,9 @@ func (l *Lock) Context(parent context.Context) context.Context {
 	return ctx
 }
 
-// Err returns nil while the lock is held. Afterwards, it returns an error that matches [ErrLost],
-// [ErrUnlocked] or [ErrClosed]. Err does not send a request. It compares the lease's deadline with
-// the local clock, so it detects an expiry even immediately after a process pause.
+// Err returns nil while the lock is held. Afterwards, it returns an error that matches [ErrLost] or
+// [ErrUnlocked]. Err does not send a request. It compares the lease's deadline with the local
+// clock, so it detects an expiry even immediately after a process pause.
 func (l *Lock) Err() error { return l.session.check() }
 
 // A Revocation is an operator's request to release a lock by a deadline.
@@ -159,6 +155,9 @@ func (l *Lock) Complete(period time.Duration) error {
 		if isClosed {
 			err = s.closing.err
 		}
+	} else if isFirst && s.client.active.Err() != nil {
+		// Close no longer waits for this release, and the process is probably about to exit.
+		s.client.cluster.await(context.Background(), s.closing.done, retryTimeout)
 	}
 	if err != nil {
 		return fmt.Errorf("lockring: unlock %q: %w", s.state.label, err)

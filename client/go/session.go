@@ -111,6 +111,7 @@ type sessionState struct {
 	revocation        Revocation
 	timer             *time.Timer // calls onTimer to detect the expiry
 	label             string      // the lock names for messages; empty until a Lock is returned
+	isClosing         bool        // whether close has been called
 	isIdle            bool        // whether the session was pooled and has not been reused
 }
 
@@ -347,6 +348,21 @@ func (s *session) isRequested(mode any) bool {
 	return string(got) == string(want)
 }
 
+// loseIfHeld ends s.held because the client is closing. It reports whether the application has a
+// Lock that it has not unlocked. The holder may then still be working, so the session must stay in
+// the cluster.
+func (s *session) loseIfHeld() bool {
+	s.state.mu.Lock()
+	defer s.state.mu.Unlock()
+	s.endIfExpired()
+	if s.state.label == "" || s.state.isClosing {
+		s.end(ErrClosed)
+		return false
+	}
+	s.end(errLostByClose)
+	return true
+}
+
 // close asynchronously releases the session's locks and cancels its queued requests, then deletes
 // the session or returns it to the idle pool. If period > 0, the locks cannot be acquired again
 // until period has passed since they were granted (once_per_ms). close is idempotent; it reports
@@ -356,6 +372,7 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		isFirst = true
 		s.state.mu.Lock()
 		defer s.state.mu.Unlock()
+		s.state.isClosing = true
 		s.endIfExpired()
 		s.end(cause)
 		s.state.timer.Stop()
@@ -432,7 +449,7 @@ func (s *session) delete(leases int, query string) error {
 }
 
 func (s *session) sendRelease(method, path string, body, result any) error {
-	return s.call(s.client.releasing, &request{
+	return s.call(context.Background(), &request{
 		kind: kindRelease, method: method, path: path, body: body, result: result,
 		retryTimeout: s.ttl + retryTimeout,
 	})

@@ -32,7 +32,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The client closes when its last clone and its last guard have been dropped. The final drop
 /// blocks for up to one second, until the cluster has acknowledged the close, so that an exiting
 /// process leaves no locks behind. If the close fails, the client logs a warning. The drop does not
-/// block if you have already called [`Self::close`].
+/// block if you have already called [`Self::close`] after dropping all guards.
 ///
 /// ```no_run
 /// use lockring_client::Client;
@@ -288,7 +288,9 @@ impl Client {
     ///
     /// Closing has the following effects:
     ///
-    /// - Every lock guard becomes invalid. Its lock is released, and a warning is logged.
+    /// - The releases of guards that have been released or dropped are completed.
+    /// - Every other guard reports its lock as lost, and the lock is no longer renewed. Other
+    ///   clients can acquire the lock once the guard is released or dropped, or the lease expires.
     /// - Every ring member stops serving, and leaves its ring without draining as soon as all its
     ///   [`SlotGuard`](crate::SlotGuard)s have been dropped.
     /// - Pending acquisitions and joins, and all later calls, fail with [`Error::Closed`].

@@ -5,6 +5,7 @@ import re
 import signal
 import ssl
 import subprocess
+import threading
 import time
 
 from cluster import Proxy
@@ -160,28 +161,61 @@ def each_lock_has_its_ttl(cluster):
 
 
 def client_is_closed(cluster):
-    """Closing a client releases its locks, tells their holders, and ends its waits, for good."""
+    """Closing a client ends its waits, for good. A held lock is lost, but not handed over."""
     holder = cluster.start_program()
     program = cluster.start_program()
     other = holder.lock("a", ttl_ms=LONG_TTL)
     wait = program.wait_for("a", ttl_ms=LONG_TTL)
     lock = program.lock("b", ttl_ms=LONG_TTL)
     program.run("close")
-    assert not cluster.waiting("a") and not cluster.fences("b")
-    assert "error" in wait.answer() and not lock.is_valid()
+    assert not cluster.waiting("a") and "error" in wait.answer()
+    lock.wait_for_loss()
     assert "error" in program.request("c").answer()
+    # A new program reports those that seem to be dead.
+    cluster.start_program().lock("c").release()
+    # The loss has ended an `async with` block, which releases the lock.
+    assert cluster.fences("b") == [lock.fence] or cluster.adapter[-1] == "async"
+    assert "error" in lock.run("release")
     other.release()
+
+
+def lock_of_closed_client_expires(cluster):
+    """A client that is closed no longer renews its locks."""
+    program = cluster.start_program()
+    program.lock("a", ttl_ms=3_000)
+    program.run("close")
+    cluster.start_program().lock("a").release()
+
+
+def close_completes_releases(cluster):
+    """Closing a client waits for a release that is in flight, and does not cost its period."""
+    is_sent = threading.Event()
+
+    def delay(data):
+        if b"/release" in data:
+            is_sent.set()
+            time.sleep(2)
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(delay).url])
+    program.lock("a", ttl_ms=LONG_TTL).send("complete", period_ms=LONG_TTL)
+    assert is_sent.wait(SOON)
+    program.run("close")
+    program.process.kill()
+    refusal = cluster.start_program().request("a", wait_ms=0).answer()
+    assert refusal.get("delay_cause") == "once_per", refusal
 
 
 def close_warns_of_held_locks(cluster):
     """A client that is closed logs the names of the locks that this takes from their holders."""
     program = cluster.start_program()
-    program.lock("running-job", ttl_ms=LONG_TTL)
+    lock = program.lock("running-job", ttl_ms=LONG_TTL)
     program.lock("finished-job").release()
     program.run("close")
     until(lambda: "running-job" in cluster.warnings())
     assert "finished-job" not in cluster.warnings()
     assert "releases were acknowledged" not in cluster.warnings()
+    lock.run("release")
 
 
 def variables_configure_the_client(cluster):

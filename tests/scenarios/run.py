@@ -50,7 +50,12 @@ BUILDS = {
     "java": "mvn --quiet --batch-mode --file client/java package -DskipTests",
 }
 # The scenarios that require crash detection with liveness files.
-LIFE_FILES = {"holder_dies", "life_files_are_forged", "reaper_sees_no_death"}
+LIFE_FILES = {
+    "holder_dies",
+    "holder_dies_after_close",
+    "life_files_are_forged",
+    "reaper_sees_no_death",
+}
 # The scenarios that are skipped for each client. The Java client has no crash detection, and does
 # not fall back to the other addresses of a DNS name. The Rust client batches its requests, so it
 # has no concurrency limiter to test.

@@ -258,7 +258,7 @@ def lock_is_dropped(cluster):
     assert cluster.fences(lock.name) == [lock.fence]
     assert cluster.warnings().count(lock.name) == 1
     program.run("close")
-    assert not cluster.fences(lock.name)
+    until(lambda: not cluster.fences(lock.name))
 
 
 def worker_ends(cluster):
@@ -295,6 +295,16 @@ def holder_dies(cluster):
         holder.process.send_signal(cause)
         holder.process.wait()
         cluster.start_program().lock("a").release()
+
+
+def holder_dies_after_close(cluster):
+    """A lock that was held when its client was closed stays in the liveness file."""
+    holder = cluster.start_program()
+    holder.lock("a", ttl_ms=LONG_TTL)
+    holder.run("close")
+    holder.process.kill()
+    holder.process.wait()
+    cluster.start_program().lock("a").release()
 
 
 def life_files_are_forged(cluster):

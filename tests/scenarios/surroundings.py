@@ -170,7 +170,7 @@ def names_are_long(cluster):
     locks = [program.lock(first, others=others, ttl_ms=10_000) for first, *others in groups]
     time.sleep(11)
     assert all(lock.is_valid() for lock in locks)
-    program.run("close")
+    program.process.stdin.close()
 
 
 def program_blocks(cluster):

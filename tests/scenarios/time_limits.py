@@ -66,8 +66,9 @@ def outage_outlasts_time_limit(cluster):
 
 def outage_during_close(cluster):
     """Closing gives up long before the TTL, tells its caller or its log, and delays no exit."""
+    cluster.start_program().lock("a", ttl_ms=LONG_TTL)
     program = cluster.start_program()
-    program.lock("a", ttl_ms=LONG_TTL)
+    program.wait_for("a", ttl_ms=LONG_TTL)
 
     with cluster.outage():
         answer = program.answer(program.send("close"))
@@ -75,7 +76,7 @@ def outage_during_close(cluster):
         program.process.stdin.close()
         program.process.wait(SOON)
 
-    cluster.locks.clear()  # This lock may stay until its TTL has passed.
+    cluster.locks.clear()  # The waiter may stay until its TTL has passed.
 
 
 def callers_give_up_under_overload(cluster):

@@ -13,10 +13,10 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
-from lockring import Client, Lease, Lock, LockLost, LockTimeout
+from lockring import Client, Error, Lease, Lock, LockLost, LockTimeout
 
 Fields = dict[str, Any]
 
@@ -198,8 +198,14 @@ def run_threads() -> None:
             fields = failure(error)
         write(id=command["id"], **fields)
 
+    def release(lease: Lease) -> None:
+        with suppress(Error):
+            lease.release()
+
     for line in sys.stdin:
         threading.Thread(target=answer, args=(json.loads(line),)).start()
+    with ThreadPoolExecutor(64) as threads:
+        threads.map(release, list(leases.values()))
     client.close()
 
 

@@ -243,13 +243,15 @@ class CallersTest(unittest.TestCase):
         with self.assertRaisesRegex(ValueError, "listed twice"):
             self.client.lock("gpus", "gpus", permits=(1, 4))
 
-    def test_closed_client_has_no_locks(self) -> None:
+    def test_closed_client_hands_over_a_lock_only_after_its_release(self) -> None:
         lock = self.client.lock("one", "other", ttl=LONG).acquire()
         self.assertEqual(list(lock.fences), ["one", "other"])
         leaders = self.client.observe("one")
         self.assertEqual([leader and leader.fence for leader in islice(leaders, 1)], [lock.fence])
         self.client.close()
         self.assertEqual((lock.lost.reason, list(leaders)), ("the client is closed", []))
+        self.assertEqual(len(call("GET", "/v1/locks/other")["holders"]), 1)
+        self.assertRaises(LockLost, lock.release)
         self.assertEqual(call("GET", "/v1/locks/other")["holders"], [])
         self.assertRaises(Closed, self.client.lock("one").acquire)
 

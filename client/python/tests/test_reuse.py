@@ -75,6 +75,7 @@ class ReuseTest(unittest.TestCase):
         self.client.close()
         self.assertEqual((old.revoked.is_set(), old.lost.is_set()), (True, False))
         self.assertEqual((new.revoked.is_set(), new.lost.is_set()), (False, True))
+        self.assertRaises(LockLost, new.release)
 
     def test_release_reports_a_loss_that_no_renewal_has_found(self) -> None:
         with self.assertRaises(LockLost), self.client.lock("a", ttl=LONG):

@@ -239,8 +239,14 @@ impl LockGuard {
         let (result, released) = oneshot::channel();
         // If the lease is lost, the task drops this request without replying.
         drop(self.held.release.send(ReleaseRequest { once_per, result }));
-        let lost = |_| Err(self.held.validity.loss().map_or(Error::Closed, Error::Lost));
-        released.await.unwrap_or_else(lost)
+        if let Ok(released) = released.await {
+            return released;
+        }
+        if self.client.sessions().check_open().is_err() {
+            // The shutdown has not waited for this release, and the process may be about to exit.
+            let _ = self.client.close().await;
+        }
+        Err(self.held.validity.loss().map_or(Error::Closed, Error::Lost))
     }
 }
 

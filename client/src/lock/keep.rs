@@ -1,6 +1,7 @@
 //! The background task of an acquisition, which acquires the locks, renews their session while they
 //! are held, and finally releases them.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -121,17 +122,7 @@ impl Acquisition {
                 }
                 None => Box::pin(self.release_dropped(session, &acquired)).await,
             },
-            Some(LostCause::Closed) => {
-                for lease in &acquired.leases {
-                    let lock = lease.lock.to_string();
-                    log!(
-                        WARN,
-                        lock,
-                        "releasing a held lock because the client is closing"
-                    );
-                }
-                drop(session);
-            }
+            Some(LostCause::Closed) if !validity.is_delivered() => drop(session),
             Some(cause) => {
                 let lock = self.name();
                 let fence = acquired.leases[0].fence;
@@ -139,19 +130,29 @@ impl Acquisition {
 
                 // The leases may still exist in the cluster, and the holder may still be working.
                 // Ending the session now could hand the locks to another client too early, so wait
-                // until the guard is gone, the client closes, or the full TTL has passed.
-                let session = session.stop_renewing();
+                // until the guard is gone or the full TTL has passed, even if the client closes.
+                let mut session = session.stop_renewing();
+                // The local deadline, `session.end`, is 1% of the TTL early to allow for clock
+                // drift. Add that 1% back in order to wait for the full TTL.
+                let expiry = session.end.plus(session.ttl / DRIFT_DIVISOR);
+                let mut request = request;
                 if !release_requested.is_terminated() {
+                    let leave_at_shutdown = async {
+                        work.stopped().await;
+                        session.outlive_shutdown();
+                        drop(work);
+                        std::future::pending::<Infallible>().await
+                    };
                     tokio::select! {
                         biased;
-                        _ = release_requested => {}
-                        () = work.stopped() => {}
-                        // The local deadline, `session.end`, is 1% of the TTL early to allow for
-                        // clock drift. Add that 1% back in order to wait for the full TTL.
-                        () = sleep_until(session.end.plus(session.ttl / DRIFT_DIVISOR)) => {}
+                        requested = release_requested => request = requested.ok(),
+                        () = sleep_until(expiry) => {}
+                        never = leave_at_shutdown => match never {},
                     }
                 }
                 session.give_up();
+                // This wakes the holder, which can now wait for the end of the session.
+                drop(request);
             }
         }
     }

@@ -212,6 +212,7 @@ impl<G> LockRequest<G> {
         sessions.check_open()?;
         sessions.spawn(acquisition.run(caller, sessions.start_work()));
         let held = held.await.unwrap_or(Err(Error::Closed))?;
+        held.validity.deliver()?;
         Ok(guard(LockGuard { held, client }))
     }
 }

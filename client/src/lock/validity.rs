@@ -22,7 +22,7 @@ use lockring_core::Want;
 use tokio::sync::Notify;
 
 use crate::countdown::{BootTime, countdown_end, sleep_until};
-use crate::error::LostCause;
+use crate::error::{Error, LostCause};
 use crate::locked;
 use crate::session::LockSession;
 use crate::wire::{GrantedLease, HeldLease, LeaseCheck, LeaseRow, Wants};
@@ -58,6 +58,8 @@ struct State {
     reported: Option<(BootTime, Box<GrantedLease>)>,
     /// The cause of a loss that occurred before either deadline, such as a broken lock.
     lost: Option<LostCause>,
+    /// Whether the application has received the guard.
+    is_delivered: bool,
 }
 
 impl State {
@@ -92,6 +94,7 @@ impl Validity {
             check: LeaseCheck::default(),
             reported: None,
             lost: None,
+            is_delivered: false,
         });
         let changed = Notify::new();
         Self { state, changed }
@@ -161,6 +164,20 @@ impl Validity {
             state.lease_end = state.lease_end.min(end);
             state.revoked = Some(reason.to_owned());
         });
+    }
+
+    /// Records that the application receives the guard, unless the client was closed first.
+    pub(super) fn deliver(&self) -> Result<(), Error> {
+        let mut state = locked(&self.state);
+        if state.lost == Some(LostCause::Closed) {
+            return Err(Error::Closed);
+        }
+        state.is_delivered = true;
+        Ok(())
+    }
+
+    pub(super) fn is_delivered(&self) -> bool {
+        locked(&self.state).is_delivered
     }
 
     pub(super) fn lose(&self, cause: LostCause) {

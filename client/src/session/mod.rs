@@ -10,6 +10,7 @@ mod pool;
 pub(crate) mod renewals;
 pub(crate) mod thread;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -68,6 +69,8 @@ pub(crate) struct Sessions {
     closing: Notify,
     /// The first error that prevented a session from being closed during shutdown.
     close_error: OnceLock<Error>,
+    /// Whether the shutdown has left a session to a guard, whose release can add work later.
+    has_left_session: AtomicBool,
 }
 
 /// Marks work that may still have to close a session. The guards form a wait group: closing the
@@ -93,6 +96,7 @@ impl Sessions {
             is_closed: watch::Sender::new(false),
             closing: Notify::new(),
             close_error: OnceLock::new(),
+            has_left_session: AtomicBool::new(false),
         }))
     }
 
@@ -173,7 +177,8 @@ impl Sessions {
     pub(crate) fn close_within(&self, time: Duration) {
         #[cfg(test)]
         let time = crate::tests::simulated_nanos().map_or(time, |_| Duration::ZERO);
-        if self.check_open().is_err() {
+        let is_done = *self.is_closed.borrow() && !self.has_left_session.load(Ordering::Relaxed);
+        if is_done || self.check_process().is_err() {
             return;
         }
 
@@ -245,7 +250,7 @@ impl Sessions {
                 .map(Arc::new),
             on_drop: OnDrop::Close,
             sessions: self,
-            _work: work,
+            work: Some(work),
         })
     }
 
@@ -313,7 +318,7 @@ pub(crate) struct Session {
     on_drop: OnDrop,
     /// Makes the client's shutdown wait for this session, which can outlive the task that opened
     /// it.
-    _work: WorkGuard,
+    work: Option<WorkGuard>,
 }
 
 /// The request that is sent when a [`Session`] is dropped.
@@ -335,6 +340,14 @@ impl Session {
         let closed = self.sessions.send_end(path, liveness).await?;
         self.on_drop = OnDrop::Nothing;
         Ok(closed)
+    }
+
+    /// Lets the client's shutdown finish while this session stays in the cluster.
+    pub(crate) fn outlive_shutdown(&mut self) {
+        self.sessions
+            .has_left_session
+            .store(true, Ordering::Relaxed);
+        self.work = None;
     }
 
     /// Abandons the session in the background. The cluster treats the session's locks as lost

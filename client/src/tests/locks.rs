@@ -383,6 +383,29 @@ async fn waits_that_cannot_succeed_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn closing_hands_over_no_lock_that_is_in_use() {
+    let client = start();
+    let guard = client.lock("db").await.unwrap();
+    client.close().await.unwrap();
+    assert_eq!(guard.lost().await, LostCause::Closed);
+    pass(5_000).await;
+    assert_eq!((sessions(), sent("/renew").len()), (1, 0));
+    guard.release().await.unwrap_err();
+    assert_eq!(sessions(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_releases_a_grant_that_was_not_delivered() {
+    let client = start();
+    let mut request = client.lock("db").into_future();
+    assert!(futures_util::poll!(&mut request).is_pending());
+    pass(1_000).await;
+    client.close().await.unwrap();
+    assert_eq!(sessions(), 0);
+    assert!(matches!(request.await, Err(Error::Closed)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn closed_client_sends_nothing() {
     let client = start();
     let session = client.lock("db").await.unwrap().session();
@@ -417,8 +440,9 @@ async fn closing_fails_if_a_lock_stays_held() {
     for code in [ErrorCode::Unready, ErrorCode::Unauthenticated] {
         for ttl in [SECOND, 600 * SECOND] {
             let client = start();
-            let _guard = client.lock("db").ttl(ttl).await.unwrap();
+            let guard = client.lock("db").ttl(ttl).await.unwrap();
             inject(ALWAYS, "", Refuse(code));
+            drop(guard);
             client.close().await.unwrap_err();
         }
     }

@@ -132,7 +132,11 @@ export class Client {
   }
 
   /**
-   * Releases all locks and closes the client. Call this before `process.exit()`.
+   * Closes the client, and completes the releases that were requested. Call this before
+   * `process.exit()`.
+   *
+   * A lock that is still held is reported as lost and is no longer renewed. Other clients can
+   * acquire it once it is released or expires.
    *
    * Calls that are waiting for a lock, and all later calls, throw a `ClientClosedError`. Ring
    * members leave their rings without handing off their slots.
@@ -145,7 +149,7 @@ export class Client {
     const reason = new ClientClosedError("the client is closed");
     this.#closed.abort(reason);
 
-    const abandoned = Promise.all([...sessions].map((session) => session.abandon(reason)));
+    const abandoned = Promise.all([...sessions].map((session) => session.onClientClosed(reason)));
     await cluster.close(abandoned.then(() => pool.drain()));
     await liveness.deleteIfUnused();
   }

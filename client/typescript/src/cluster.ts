@@ -121,7 +121,7 @@ export class Cluster {
   /** The release calls in progress, which `close` waits for. */
   readonly #releases = new Set<Promise<unknown>>();
   /** Aborts the release calls when `close` times out. */
-  readonly #releasesAbandoned = new AbortController();
+  #releasesAbandoned = new AbortController();
   /** Whether a release has failed while the client was closing. */
   #hasFailedToClose = false;
   /** The highest revision seen in a response. The revision increases with each write. */
@@ -197,6 +197,8 @@ export class Cluster {
     await closing;
     await Promise.allSettled(this.#releases);
     clearTimeout(timer);
+    // A lock that is still held can be released later.
+    if (this.#releasesAbandoned.signal.aborted) this.#releasesAbandoned = new AbortController();
 
     for (const node of this.nodes) node.closeIdle();
     if (this.#hasFailedToClose) {

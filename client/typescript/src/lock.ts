@@ -10,8 +10,8 @@ const finalizer = new FinalizationRegistry<Session>((session) => session.onColle
  * An acquired lock. The client renews the lock until it is released or lost.
  *
  * Garbage collection does not release the lock. If this object is collected while the lock is held,
- * the client emits a warning. The lock then remains held until the client is closed, or until the
- * process has exited and the TTL has expired.
+ * the client emits a warning. The lock is then renewed until the client is closed or the process
+ * exits, and expires after its TTL.
  */
 export class Lock {
   /**

@@ -39,7 +39,7 @@ export interface Context {
   liveness: Liveness;
   pool: SessionPool;
   /** The sessions that are neither closed nor idle. */
-  sessions: Set<Pick<Session, "abandon">>;
+  sessions: Set<Pick<Session, "onClientClosed">>;
   warn: (message: string) => void;
 }
 
@@ -229,7 +229,9 @@ export class Session implements Renewable {
   async release(oncePerMs?: number): Promise<void> {
     const { signal } = this;
     if (signal.aborted && !(signal.reason instanceof LockReleasedError)) {
-      void this.abandon(signal.reason);
+      const abandoned = this.abandon(signal.reason);
+      // `Client.close` no longer waits for this release, and the process is probably about to exit.
+      if (this.#context.cluster.closed.aborted) await abandoned;
       throw signal.reason;
     }
     const closed = this.#close(oncePerMs);
@@ -242,12 +244,19 @@ export class Session implements Renewable {
   /** Aborts `signal` with `reason` and closes the session. Never rejects. */
   async abandon(reason: unknown): Promise<void> {
     this.#isReusable = false;
-    if (!this.signal.aborted) {
-      if (this.isHeld)
-        this.#context.warn(`releasing ${this.label} while it is still held: ${reason}`);
-      this.#ended.abort(reason);
-    }
+    if (!this.signal.aborted) this.#ended.abort(reason);
     await this.#close().catch(() => undefined);
+  }
+
+  /** Closes the session, unless its holder may still be working. Never rejects. */
+  async onClientClosed(reason: unknown): Promise<void> {
+    if (this.isHeld && !this.#closed) {
+      this.#lose(
+        new LockLostError(`${this.label} was lost: the client is closed`, { cause: reason }),
+      );
+    }
+    // An abort listener may have released the lock.
+    if (!this.isHeld || this.#closed) await this.abandon(reason);
   }
 
   /**

@@ -126,6 +126,7 @@ if (isMainThread) {
       (error) => write({ id: command.id, error: error.message }),
     );
   }
+  for (const lock of locks.values()) lock.release().catch(() => {});
   locks.clear();
   await client.close();
 } else {

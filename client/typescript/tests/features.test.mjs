@@ -168,7 +168,10 @@ describe("features", { concurrency: true }, () => {
       const locks = await Promise.all([1, 2, 3].map((n) => client.lock("listed-" + n)));
       await locks[1].release();
       console.log("released");
-      process.stdin.on("end", () => client.close(locks)).resume();`);
+      process.stdin.resume().on("end", async () => {
+        await client.close();
+        await Promise.allSettled(locks.map((lock) => lock.release()));
+      });`);
     await line();
     const [name, ...others] = fs.readdirSync(folder);
     assert.deepEqual(others, []);

@@ -95,7 +95,7 @@ describe("client", { concurrency: true }, () => {
     await lock.release();
   });
 
-  it("ends waits and releases locks when the client is closed", async () => {
+  it("ends waits but hands over no held lock when the client is closed", async () => {
     const own = new Client(endpoints);
     const lock = await own.lock("closed", { ttlMs: LONG_MS });
     const wait = own.lock("closed");
@@ -103,6 +103,8 @@ describe("client", { concurrency: true }, () => {
     await Promise.all([own.close(), assert.rejects(wait, ClientClosedError)]);
     await assert.rejects(own.lock("closed"), ClientClosedError);
     assert.ok(lock.signal.aborted);
+    assert.equal((await client.holders("closed")).length, 1);
+    await assert.rejects(lock.release(), LockLostError);
     assert.deepEqual(await client.holders("closed"), []);
   });
 
@@ -120,7 +122,7 @@ describe("client", { concurrency: true }, () => {
     assert.ok(!signal.aborted);
     assert.equal((await client.holders("forgotten")).length, 1);
     await own.close();
-    assert.deepEqual(await client.holders("forgotten"), []);
+    assert.ok(signal.aborted);
   });
 
   it("loses a revoked lock before the next client gets it", async () => {

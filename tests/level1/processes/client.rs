@@ -224,12 +224,14 @@ async fn closing_is_final_while_workers_acquire_again() {
     });
     wait_settled(&client, "c", 1).await;
     timeout(TIMEOUT, client.close()).await.unwrap().unwrap();
+    futures_util::future::try_join_all(workers).await.unwrap();
+    // The workers have now dropped their guards, and this call waits for the releases.
+    timeout(TIMEOUT, client.close()).await.unwrap().unwrap();
     let left = self::client(&cluster)
         .admin()
         .list_sessions(&Default::default())
         .await;
     assert_eq!(left.unwrap().sessions, []);
-    futures_util::future::try_join_all(workers).await.unwrap();
     assert_eq!(member.left().await, lockring_client::LeftCause::Closed);
     assert!(matches!(client.lock("d").await, Err(Error::Closed)));
     assert!(matches!(

@@ -69,9 +69,24 @@ func main() {
 		cancels[c.ID] = cancel
 		go c.run(ctx)
 	}
+	releaseAll()
 	if err := client.Close(); err != nil {
 		log.Print(err)
 	}
+}
+
+func releaseAll() {
+	var releases sync.WaitGroup
+	mu.Lock()
+	for _, lock := range locks {
+		releases.Add(1)
+		go func() {
+			defer releases.Done()
+			lock.Unlock()
+		}()
+	}
+	mu.Unlock()
+	releases.Wait()
 }
 
 func (c command) run(ctx context.Context) {

@@ -27,6 +27,7 @@ from ._background import (
     can_wait,
     cancel_on,
     completes_in_time,
+    completes_within,
     create_detached_task,
     create_task,
     log,
@@ -276,6 +277,7 @@ class Acquisition:
             if not session.is_live_or_mark_lost():
                 return False
             self._session = session
+            session.is_held = True
             self.fences = session.fences
             self.indexes = session.indexes
             self.lost = session.lost
@@ -451,6 +453,7 @@ class Acquisition:
             # report the lock as lost.
             session.detach()
             self._releasing = create_detached_task(self._release(session, left, once_per_ms))
+            session.releasing = self._releasing
         elif once_per_ms is None:
             self._releasing = session.close()
         else:
@@ -478,6 +481,10 @@ class Acquisition:
     async def _confirm_release(self, left: float) -> None:
         """Waits for the release, which started when the lease had `left` seconds left."""
         if left == 0.0 or self._releasing is None:
+            if self.sessions.closed.is_set() and self._session is not None:
+                # Closing no longer waits for this release, and the process may be about to exit.
+                timeout = self.sessions.cluster.settings.timeout
+                await completes_within(timeout, self._session.close())
             raise self.loss()
         started = time.monotonic()
 

@@ -118,11 +118,13 @@ class Client:
         return Observer(self._sessions(), name)
 
     def close(self) -> None:
-        """Releases all locks that this client holds in this process, and cancels all waits.
+        """Cancels all waits in this process, and completes the releases that were requested.
 
-        The leases are reported to their holders as lost, and subsequent calls raise `Closed`. If no
-        node responds within the client's `timeout`, this method logs a warning and returns, and the
-        releases continue in the background.
+        A lock that is still held is reported to its holder as lost and is no longer renewed. Other
+        clients can acquire it once its lease is released or expires.
+
+        Subsequent calls raise `Closed`. If no node responds within the client's `timeout`, this
+        method logs a warning and returns, and the releases continue in the background.
         """
         if can_wait():
             return run(self._sessions().close())

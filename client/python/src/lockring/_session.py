@@ -90,6 +90,8 @@ class Session:
         #: When the latest renewal attempt started.
         self.attempted = -math.inf
         self.awaited: Optional[_Awaited] = None
+        #: The latest task that has released the session's leases one by one.
+        self.releasing: Optional[asyncio.Task[bool]] = None
         self._sessions = sessions
         self._kind = kind
         self._has_lapsed = False
@@ -114,6 +116,8 @@ class Session:
         #: Set when the session ends without `close`, or could not be renewed within its TTL.
         self.lost = Notice()
         self.revoked = Notice()
+        #: Whether the application has received the leases, and has not asked to release them.
+        self.is_held = False
         self._released = max([self._released, *self.fences.values()])
         self.fences = {}
         #: The indexes of the leases that have exactly one permit.
@@ -258,6 +262,7 @@ class Session:
         task's result is `False` if a lease had already ended.
         """
         if self._closing is None:
+            self.is_held = False
             # Without this parameter, the cluster would treat a loss as a normal release and skip
             # the lock delay.
             query = "?gave_up=true" if self.fences and not self.is_live_or_mark_lost() else ""

@@ -105,7 +105,7 @@ class Sessions:
 
         See "Session reuse" in `docs/internals/client-specification.md`.
         """
-        if session.is_reusable and session.is_live_or_mark_lost():
+        if session.is_reusable and session.is_live_or_mark_lost() and not self.closed.is_set():
             loop = asyncio.get_running_loop()
             timer = loop.call_later(_IDLE_TIMEOUT, lambda: self._remove_idle(session).close())
             self._idle.setdefault(session.settings, {})[session] = timer
@@ -140,16 +140,24 @@ class Sessions:
         self._liveness.remove(session.id)
 
     async def close(self) -> None:
-        """Closes all sessions, and reports those in use as lost.
+        """Reports the held locks as lost, and closes all other sessions.
 
         If no session is closed for the duration of the client's timeout, this method returns, and
         the requests continue in the background.
         """
         self.closed._set(_CLOSED_MESSAGE)
-        in_use = [session for session in self._open if not session.has_ended()]
-        closing = [session.close() for session in self._open]
-        for session in in_use:
-            session.lost._set(_CLOSED_MESSAGE)
+        closing = []
+        for session in list(self._open):
+            if session.is_held:
+                # The holder may still be working, so the session must stay in the cluster.
+                session.lose(_CLOSED_MESSAGE)
+            elif session.releasing and not session.releasing.done():
+                closing.append(create_task(_close_after(session.releasing, session)))
+            else:
+                was_in_use = not session.has_ended()
+                closing.append(session.close())
+                if was_in_use:
+                    session.lost._set(_CLOSED_MESSAGE)
 
         # The timeout restarts as long as at least one session was closed in the previous interval,
         # so a client with many sessions does not give up on a healthy cluster.
@@ -188,6 +196,12 @@ class Sessions:
         except Refused as refused:
             if refused.code != "session_gone":
                 raise
+
+
+async def _close_after(release: "asyncio.Task[bool]", session: Session) -> bool:
+    """Closes a session after its release, which could otherwise fail to start a period."""
+    await asyncio.wait({release})
+    return await session.close()
 
 
 def _instances_in_this_process() -> list[Sessions]:

@@ -96,6 +96,10 @@ export class MemberSession implements Renewable {
     return this.#closed;
   }
 
+  onClientClosed(reason: unknown): Promise<void> {
+    return this.abandon(reason);
+  }
+
   async #close(reason: unknown): Promise<void> {
     const { cluster, liveness, renewer, sessions } = this.#context;
     renewer.remove(this);

@@ -50,6 +50,7 @@ final class Call {
   private volatile long started = Clock.now();
   private volatile CompletableFuture<?> attempt;
   private volatile boolean hasFinalResponse;
+  private volatile boolean isRelease;
 
   Call(Cluster cluster, Request request, long wait) {
     this.cluster = cluster;
@@ -93,6 +94,7 @@ final class Call {
    * retries, so that retries cannot flood the cluster.
    */
   CompletableFuture<Response> start(Limiter limiter) {
+    isRelease = limiter == cluster.releaseLimiter;
     var permit = limiter.acquire();
     result.whenComplete(
         (response, error) -> {
@@ -169,7 +171,7 @@ final class Call {
   }
 
   private void send() {
-    if (cluster.isClosed()) {
+    if (isRelease ? cluster.isDisconnected() : cluster.isClosed()) {
       result.completeExceptionally(LockringClient.closed());
     } else if (caller.isDone()) {
       result.cancel(false);

@@ -38,6 +38,7 @@ final class Cluster {
   private long generation;
   private volatile long lastServed;
   private volatile boolean isClosed;
+  private volatile boolean isDisconnected;
 
   /** Creates the cluster state. {@code token} is null if no access token is configured. */
   Cluster(List<Node> nodes, Token token) {
@@ -139,8 +140,18 @@ final class Cluster {
     return isClosed;
   }
 
+  boolean isDisconnected() {
+    return isDisconnected;
+  }
+
+  /** Makes all subsequent requests fail, except for releases. */
   void close() {
     isClosed = true;
+  }
+
+  /** Makes all subsequent requests fail, and closes the connections. */
+  void disconnect() {
+    isDisconnected = true;
     nodes.forEach(Node::close);
   }
 

@@ -20,8 +20,8 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * database reject any token lower than the highest that it has seen.
  *
  * <p>Garbage collection does not release the locks: if an open lease is collected, the client only
- * logs a warning. A lease that is never closed remains held until its client is closed, or until
- * the process has exited and the TTL has expired.
+ * logs a warning. A lease that is never closed is renewed until its client is closed or the
+ * process exits, and then expires after its TTL.
  */
 public final class Lease implements AutoCloseable {
   /**

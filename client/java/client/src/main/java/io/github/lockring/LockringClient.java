@@ -33,10 +33,6 @@ import javax.net.ssl.SSLContext;
  * are not reentrant: a thread that requests an exclusive lock that it already holds waits for
  * itself.
  *
- * <p>In Spring, declare the client with {@code @Bean(destroyMethod = "")}. Otherwise, Spring can
- * {@link #close} the client at shutdown while a scheduler is still letting its jobs finish, and
- * another instance can then acquire the locks of those jobs.
- *
  * <p>Calls fail with a {@link LockringException}, or with an {@link IllegalStateException} once the
  * client is closed. Warnings go to the {@link System.Logger} named {@code io.github.lockring}.
  */
@@ -163,20 +159,20 @@ public final class LockringClient implements AutoCloseable {
   }
 
   /**
-   * Cancels all waiting calls and releases all locks.
+   * Cancels all waiting calls, and completes the releases that were requested.
    *
-   * <p>Stop the work that the locks protect before you close the client. A lease that is still open
-   * is reported to its holder as lost, and the client logs a warning.
+   * <p>A lease that is still open is reported to its holder as lost and is no longer renewed. Other
+   * clients can acquire its lock once the lease is closed or expires.
    *
    * <p>During an outage, this method logs a warning and returns after 10 s without progress. The
-   * locks then remain held until their TTL expires.
+   * releases continue in the background.
    */
   @Override
   public void close() {
     isClosed = true;
     acquisitions.forEach(acquisition -> acquisition.result.completeExceptionally(closed()));
-    sessions.close().join();
     cluster.close();
+    sessions.close().join();
     Threads.flushLog();
   }
 

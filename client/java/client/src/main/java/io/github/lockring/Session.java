@@ -249,13 +249,22 @@ final class Session {
     }
   }
 
-  /**
-   * Marks the session as closed, and returns its previous state. If {@code reason} is not null, a
-   * session that was still valid is reported as lost for that reason.
-   */
-  State close(String reason) {
+  /** Marks the session as closed, and returns its previous state. */
+  State close() {
     isValid(); // If the deadline has passed undetected, record the loss before closing.
-    return end(State.CLOSED, reason);
+    return end(State.CLOSED, null);
+  }
+
+  /** Reports the session as lost, unless it has already ended. */
+  void lose(String reason) {
+    if (isValid()) {
+      end(State.LOST, reason);
+    }
+  }
+
+  /** Returns whether the application has a lease that is lost, but that it has not closed. */
+  synchronized boolean awaitsRelease() {
+    return state == State.LOST && handle != null;
   }
 
   /** Records the lease that the application holds, in order to detect its garbage collection. */

@@ -104,14 +104,14 @@ final class Sessions {
    * cancels any queued request.
    */
   void discard(Session session) {
-    if (session.close(null) != Session.State.CLOSED) {
+    if (session.close() != Session.State.CLOSED) {
       delete(session);
     }
   }
 
   /** Pools or closes a session whose lock was not free. */
   void giveBack(Session session) {
-    if (session.close(null) != Session.State.CLOSED) {
+    if (session.close() != Session.State.CLOSED) {
       keepOrDelete(session);
     }
   }
@@ -122,9 +122,14 @@ final class Sessions {
    * elapsed since they were granted.
    */
   CompletableFuture<Boolean> release(Session session, Duration period) {
-    var before = session.close(null);
+    var before = session.close();
     if (before == Session.State.LOST) {
-      giveUp(session);
+      var givenUp = giveUp(session).handle((response, error) -> false);
+      if (cluster.isClosed()) {
+        // Closing the client no longer waits for this release, and the JVM may be about to exit.
+        Threads.unlessDone(givenUp, Call.RETRY_TIMEOUT / 2, () -> givenUp.complete(false));
+        return givenUp;
+      }
     }
     if (before != Session.State.VALID) {
       return completedFuture(false);
@@ -148,8 +153,8 @@ final class Sessions {
   }
 
   /**
-   * Closes all sessions. The future completes when all of them are closed, or when none has been
-   * closed for 10 s.
+   * Reports the held locks as lost, and closes all other sessions. The future completes when those
+   * sessions are closed, or when none has been closed for 10 s.
    */
   CompletableFuture<Void> close() {
     synchronized (this) {
@@ -157,18 +162,29 @@ final class Sessions {
     }
     closeIdle();
     for (var session : all) {
-      switch (session.close("the client is closed")) {
-        case VALID -> delete(session);
-        case LOST -> giveUp(session);
-        case CLOSED -> {}
+      session.lose("the client is closed");
+      // The holder of a lease may still be working, so its session must stay in the cluster.
+      if (!session.awaitsRelease()) {
+        discard(session);
       }
     }
+    disconnectIfUnused();
     awaitProgress(Integer.MAX_VALUE);
     return drained.thenRun(this::warnIfUnconfirmed);
   }
 
+  private boolean isDrained() {
+    return all.stream().allMatch(Session::awaitsRelease);
+  }
+
+  private synchronized void disconnectIfUnused() {
+    if (isClosed && all.isEmpty()) {
+      cluster.disconnect();
+    }
+  }
+
   private void warnIfUnconfirmed() {
-    if (hasFailedToClose || !all.isEmpty()) {
+    if (hasFailedToClose || !isDrained()) {
       Threads.warn(
           "the client closed before all releases were acknowledged;"
               + " those locks may remain held until their TTL expires");
@@ -176,11 +192,11 @@ final class Sessions {
   }
 
   /**
-   * Completes {@link #drained} if no sessions are left, or if none has been closed since the
-   * previous check. Otherwise, checks again after {@link Call#RETRY_TIMEOUT}.
+   * Completes {@link #drained} if no sessions are left to close, or if none has been closed since
+   * the previous check. Otherwise, checks again after {@link Call#RETRY_TIMEOUT}.
    */
-  private void awaitProgress(int sessionsBefore) {
-    int left = all.size();
+  private void awaitProgress(long sessionsBefore) {
+    long left = all.stream().filter(session -> !session.awaitsRelease()).count();
     if (left == 0 || left >= sessionsBefore) {
       drained.complete(null);
     } else {
@@ -246,8 +262,8 @@ final class Sessions {
    * Closes a lost session. Without {@code gave_up}, the cluster would treat the loss as a normal
    * release, and skip the lock delay.
    */
-  private void giveUp(Session session) {
-    delete(session, "?gave_up=true");
+  private CompletableFuture<Response> giveUp(Session session) {
+    return delete(session, "?gave_up=true");
   }
 
   private CompletableFuture<Response> delete(Session session) {
@@ -283,7 +299,8 @@ final class Sessions {
 
   private synchronized void remove(Session session) {
     all.remove(session);
-    if (isClosed && all.isEmpty()) {
+    disconnectIfUnused();
+    if (isClosed && !drained.isDone() && isDrained()) {
       drained.complete(null);
     }
   }

@@ -37,6 +37,7 @@ final class Adapter {
     var adapter = new Adapter();
     var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
     input.lines().forEach(line -> adapter.start(JsonParser.parseString(line).getAsJsonObject()));
+    adapter.held.values().forEach(it -> it.lease().closeAsync());
     adapter.client.close();
     // No System.exit: the threads of the client must not keep the JVM alive.
     adapter.threads.shutdownNow();

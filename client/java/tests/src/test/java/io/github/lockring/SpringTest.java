@@ -1,7 +1,6 @@
 package io.github.lockring;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNotNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -9,6 +8,7 @@ import io.github.lockring.junit.LockringNode;
 import io.github.lockring.shedlock.LockringLockProvider;
 import java.io.IOException;
 import java.nio.file.Path;
+import java.time.Duration;
 import java.util.concurrent.CountDownLatch;
 import net.javacrumbs.shedlock.core.LockProvider;
 import net.javacrumbs.shedlock.spring.annotation.EnableSchedulerLock;
@@ -49,7 +49,7 @@ class SpringTest {
   static class ClientThatSpringCloses extends ProviderForClient {
     @Bean
     LockringClient lockringClient() {
-      return LockringClient.fromEnv();
+      return LockringClient.builder().env(System.getenv()).ttl(Duration.ofHours(1)).build();
     }
   }
 
@@ -67,8 +67,8 @@ class SpringTest {
   }
 
   @Test
-  void clientThatSpringClosesFreesTheLockWithAWarning() throws Exception {
-    assertFalse(isLockedDuringShutdown(ClientThatSpringCloses.class), output::toString);
+  void clientThatSpringClosesKeepsTheLockUntilTheJobEnds() throws Exception {
+    assertTrue(isLockedDuringShutdown(ClientThatSpringCloses.class), output::toString);
     assertTrue(output.toString().contains("the lock jobs/billing was lost"), output::toString);
   }
 
@@ -91,6 +91,7 @@ class SpringTest {
       process.getOutputStream().close();
       process.inputReader().lines().forEach(output::append);
       assertEquals(0, process.waitFor(), output::toString);
+      rival.tryLock("jobs/billing").orElseThrow().close();
       return taken.isEmpty();
     } finally {
       process.destroyForcibly();
