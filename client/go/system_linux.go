@@ -120,6 +120,7 @@ func (l *livenessFile) create(cluster, first string) error {
 	}
 	line, err := lockLivenessFile(file)
 	if err == nil {
+		line += processLine()
 		_, err = file.WriteString(line)
 	}
 	if err == nil {
@@ -163,7 +164,8 @@ func findDead(cluster string, report func(sessions []string) bool) {
 }
 
 // deadSessions tries to lock a liveness file, and returns the sessions that it lists. isDead is
-// true if the file's process has died, meaning that the file was unlocked and is not a copy.
+// true if the file's process has died, meaning that the file was unlocked and is not a copy, and
+// that the process cannot be seen alive.
 func deadSessions(file *os.File) (sessions []string, isDead bool) {
 	first, err := lockLivenessFile(file)
 	if err != nil {
@@ -173,7 +175,7 @@ func deadSessions(file *os.File) (sessions []string, isDead bool) {
 	lines, isOriginal := strings.CutPrefix(string(content), first)
 	isNotSessionID := func(line string) bool { return !sessionIDPattern.MatchString(line) }
 	sessions = slices.DeleteFunc(strings.Split(lines, "\n"), isNotSessionID)
-	return sessions, err == nil && isOriginal
+	return sessions, err == nil && isOriginal && !isWriterAlive(lines)
 }
 
 // lockLivenessFile locks a liveness file without blocking, and returns the expected first line,

@@ -1,8 +1,8 @@
 //! The reaper, which frees the locks of processes that die on the same host.
 //!
 //! The reaper checks a liveness file (see `session::liveness`) whenever inotify reports that the
-//! file was closed, and also scans the whole directory periodically. If a file is no longer locked,
-//! its process is dead, and the reaper ends the sessions listed in the file.
+//! file was closed, and also scans the whole directory periodically. If a file is no longer locked
+//! and its process cannot be seen alive, the reaper ends the sessions listed in the file.
 
 use std::collections::HashSet;
 use std::convert::Infallible;

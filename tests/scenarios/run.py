@@ -53,6 +53,8 @@ BUILDS = {
 LIFE_FILES = {
     "holder_dies",
     "holder_dies_after_close",
+    "life_file_is_unlocked",
+    "life_file_names_no_live_process",
     "life_files_are_forged",
     "reaper_sees_no_death",
 }

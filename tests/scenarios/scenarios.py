@@ -5,10 +5,12 @@ the same time, and at the end, all locks are soon free, see `Lock.granted` and `
 """
 
 import os
+import re
 import shutil
 import signal
 import subprocess
 import time
+from contextlib import suppress
 
 from cluster import LOCKRING
 from program import LONG_TTL, SOON, until
@@ -307,6 +309,46 @@ def holder_dies_after_close(cluster):
     cluster.start_program().lock("a").release()
 
 
+def life_file_is_unlocked(cluster):
+    """An unlocked liveness file proves no death while its process can be seen alive."""
+    holder = cluster.start_program()
+    lock = holder.lock("a", ttl_ms=LONG_TTL)
+    _unlock_life_file(holder, lambda line: line)
+    cluster.start_program().lock("b").release()
+    assert cluster.fences("a") == [lock.fence]
+
+    # The process becomes a zombie.
+    holder.process.kill()
+    os.waitid(os.P_PID, holder.process.pid, os.WEXITED | os.WNOWAIT)
+    cluster.start_program().lock("a").release()
+
+
+def life_file_names_no_live_process(cluster):
+    """A process with the same ID is not the holder. A file of an earlier version has no ID."""
+    for name, change in {
+        "reused-id": lambda line: re.sub(r"^(process \d+) \d+", r"\1 1", line),
+        "other-namespace": lambda line: re.sub(r"pid:\S+", "pid:[1]", line),
+        "earlier-version": lambda line: "",
+    }.items():
+        holder = cluster.start_program()
+        holder.lock(name, ttl_ms=LONG_TTL)
+        _unlock_life_file(holder, change)
+        cluster.start_program().lock("b").release()
+        until(lambda: not cluster.fences(name))
+
+
+def _unlock_life_file(holder, change):
+    """Replaces the holder's liveness file, as if the holder had closed its descriptors."""
+    for real in (holder.cluster.directory / "life").glob("*-????????"):
+        with suppress(FileNotFoundError):  # Other programs delete their files.
+            if f"process {holder.process.pid} " in real.read_text():
+                break
+    _, line, sessions = real.read_text().split("\n", 2)
+    real.unlink()
+    real.touch()
+    real.write_text(f"{real.stat().st_dev} {real.stat().st_ino}\n{change(line)}\n{sessions}")
+
+
 def life_files_are_forged(cluster):
     """Other files in the directory of liveness files neither end a session nor stop a process."""
     lock = cluster.start_program().lock("a", ttl_ms=LONG_TTL)
@@ -315,7 +357,7 @@ def life_files_are_forged(cluster):
     shutil.copy(real, copy)
     os.mkfifo(fifo)
     path.touch()
-    session = real.read_text().split()[2]
+    session = real.read_text().split()[-1]
     path.write_text(f"{path.stat().st_dev} {path.stat().st_ino}\n{session}?x=\n")
     # A new program looks for dead processes.
     cluster.start_program().lock("b").release()

@@ -18,8 +18,10 @@
 //!
 //! A copy of a liveness file is unlocked even though the process is alive. To detect copies, the
 //! first line of each file contains the file's own device and inode numbers, and a file is ignored
-//! if they do not match. Each subsequent line contains a session ID, which is overwritten with
-//! spaces when the session ends.
+//! if they do not match. A process that closes its descriptors also unlocks its file, so the second
+//! line identifies the [`process`], and a file is ignored while that process can be seen alive.
+//! Each subsequent line contains a session ID, which is overwritten with spaces when the session
+//! ends.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Metadata};
@@ -37,7 +39,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::report_death;
+use super::{process, report_death};
 use crate::error::Error;
 use crate::locked;
 use crate::log::log;
@@ -67,10 +69,7 @@ pub(crate) struct LivenessRegistry {
     file: Mutex<Weak<LivenessFile>>,
 }
 
-/// A session's line in a liveness file.
-///
-/// Dropping the last entry without calling [`Self::remove`] unlocks the file with that session
-/// still listed. Nothing renews the session any more, so a reaper may end it.
+/// A session's line in a liveness file. Dropping the entry removes the line.
 #[derive(Debug)]
 pub(crate) struct LivenessEntry {
     file: Arc<LivenessFile>,
@@ -181,11 +180,8 @@ impl LivenessEntry {
 
 impl Drop for LivenessEntry {
     fn drop(&mut self) {
-        // If other sessions keep the file locked, no reaper would report this session. Remove its
-        // line, and let the session expire after its TTL.
-        if Arc::strong_count(&self.file) > 1 {
-            self.remove();
-        }
+        // No reaper would report this session while the process is alive, so let it expire.
+        self.remove();
     }
 }
 
@@ -202,7 +198,7 @@ impl LivenessFile {
 
         let mut lock_and_publish = || {
             flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-            let line = identity_line(&file.metadata()?);
+            let line = identity_line(&file.metadata()?) + &process::own_line().unwrap_or_default();
             file.write_all(line.as_bytes())?;
             // The rename makes the file visible to reapers, so it must come after the file is
             // locked.
@@ -266,8 +262,11 @@ fn sessions_if_dead(path: &Path) -> Option<(Vec<SessionId>, File)> {
         .take(READ_BYTES_MAX)
         .read_to_string(&mut text)
         .ok()?;
+    let text = text.strip_prefix(&identity_line(&metadata))?;
+    if text.lines().next().is_some_and(process::is_alive) {
+        return None;
+    }
     let sessions = text
-        .strip_prefix(&identity_line(&metadata))?
         .lines()
         .filter_map(|line| SessionId::parse(line).ok())
         .collect();
@@ -381,6 +380,22 @@ pub(crate) async fn report_if_dead(transport: &Arc<Transport>, path: &Path) -> R
 mod tests {
     use super::*;
 
+    /// Writes an unlocked liveness file for the process that `line` identifies.
+    fn write_unlocked(path: &Path, line: &str) {
+        let identity = identity_line(&File::create(path).unwrap().metadata().unwrap());
+        let session = SessionId::from_bits(8);
+        fs::write(path, format!("{identity}{line}{session}\n")).unwrap();
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn process_that_has_closed_its_descriptors_is_not_dead() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        write_unlocked(&path, &process::own_line().unwrap());
+        assert!(sessions_if_dead(&path).is_none());
+    }
+
     #[test]
     fn process_is_dead_when_its_liveness_file_is_unlocked() {
         let directory = tempfile::tempdir().unwrap();
@@ -399,6 +414,7 @@ mod tests {
         assert!(files(directory.path(), 2).unwrap().is_empty());
         assert!(sessions_if_dead(&paths[0]).is_none());
         drop((ended, alive));
+        write_unlocked(&paths[0], "");
         let (sessions, _locked) = sessions_if_dead(&paths[0]).unwrap();
         assert_eq!(sessions, [session(8)]);
         assert!(sessions_if_dead(&paths[0]).is_none(), "reported twice");
@@ -420,17 +436,14 @@ mod tests {
     #[test]
     fn copies_links_and_fifos_prove_no_death() {
         let directory = tempfile::tempdir().unwrap();
-        let registry = LivenessRegistry::default();
-        let entry = registry
-            .add_session(directory.path(), 1, SessionId::from_bits(7))
-            .unwrap();
+        let original = directory.path().join("original");
+        write_unlocked(&original, "");
         let copy = directory.path().join("copy");
         let link = directory.path().join("link");
         let fifo = directory.path().join("fifo");
-        fs::copy(&entry.file.path, &copy).unwrap();
-        std::os::unix::fs::symlink(&entry.file.path, &link).unwrap();
+        fs::copy(&original, &copy).unwrap();
+        std::os::unix::fs::symlink(&original, &link).unwrap();
         rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
-        drop(entry);
         for path in [copy, link, fifo] {
             assert!(sessions_if_dead(&path).is_none(), "{path:?}");
         }

@@ -7,6 +7,8 @@
 #[cfg(unix)]
 pub(crate) mod liveness;
 mod pool;
+#[cfg(unix)]
+mod process;
 pub(crate) mod renewals;
 pub(crate) mod thread;
 

@@ -17,6 +17,7 @@ import fs from "node:fs";
 
 import { keepAlive } from "./clock.js";
 import { type Cluster, isRefused, IN_FLIGHT_MAX } from "./cluster.js";
+import { isWriterAlive, processLine } from "./process.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 import { sleep } from "./waiting.js";
 
@@ -100,7 +101,7 @@ class LivenessFile {
     const descriptor = fs.openSync(`${path}.new`, "wx", 0o600);
     try {
       if (!(await flock(descriptor))) throw new Error("cannot lock the liveness file");
-      const end = fs.writeSync(descriptor, firstLine(descriptor));
+      const end = fs.writeSync(descriptor, firstLine(descriptor) + processLine());
       // Reapers ignore `.new` files. Rename only after locking, or this process would appear dead.
       fs.renameSync(`${path}.new`, path);
       return new LivenessFile(path, descriptor, end);
@@ -173,11 +174,10 @@ async function reportIfDead(cluster: Cluster, path: string): Promise<void> {
     // a copy. Check this first, because running `flock` takes milliseconds.
     const expectedLine = firstLine(descriptor);
     if (read(descriptor, expectedLine.length) !== expectedLine) return;
-    // A process locks its liveness file while it runs. If the file can be locked here, the process
-    // that created it is dead.
-    const isDead = await flock(descriptor);
-    if (!isDead) return;
-    const lines = read(descriptor, READ_BYTES_MAX).split("\n");
+    if (!(await flock(descriptor))) return;
+    const text = read(descriptor, READ_BYTES_MAX);
+    if (isWriterAlive(text)) return;
+    const lines = text.split("\n");
     const sessions = lines.filter((line) => /^[0-9a-f]{32}$/.test(line));
     while (sessions.length > 0) await Promise.all(sessions.splice(-IN_FLIGHT_MAX).map(report));
     fs.rmSync(path, { force: true });

@@ -2,7 +2,8 @@
 
 A client lists its sessions in a file that it keeps locked with `flock`. When the process dies, the
 kernel unlocks the file. The reaper or another client can then report the death to the cluster,
-which releases the locks before their TTL expires. Where liveness files are not available, as on
+which releases the locks before their TTL expires. A process that closes its descriptors unlocks the
+file too, so the file also identifies the process. Where liveness files are not available, as on
 macOS, the locks are released when the TTL expires.
 
 The file format is specified in `docs/internals/client-specification.md`.
@@ -23,6 +24,10 @@ except ImportError:  # Windows
 # A line contains a session ID of 32 hex characters and a newline.
 _LINE_BYTES = 33
 _READ_BYTES_MAX = 16 << 20
+# Positions in the result of `_read_stat`.
+_STATE, _FLAGS, _START_TIME = 0, 6, 19
+# The kernel sets this flag of a thread before it closes the thread's files.
+_PF_EXITING = 0x4
 
 
 def directory() -> Path:
@@ -53,7 +58,7 @@ def find_dead(cluster: str) -> Iterator[tuple[Path, list[str]]]:
                 continue
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             text = file.read(_READ_BYTES_MAX)
-            if text.startswith(_first_line(info)):
+            if text.startswith(_first_line(info)) and not _is_writer_alive(text):
                 # The file stays locked while the caller reports the sessions, so that no other
                 # process reports the same death.
                 yield path, re.findall("(?m)^[0-9a-f]{32}$", text.decode("latin-1"))
@@ -71,6 +76,47 @@ def _first_line(file: os.stat_result) -> bytes:
     alive.
     """
     return f"{file.st_dev} {file.st_ino}\n".encode()
+
+
+def _process_line() -> bytes:
+    """Returns the line that identifies this process, or nothing if `/proc` is not available."""
+    try:
+        started = _read_stat(Path("/proc/self"))[_START_TIME].decode()
+        return f"process {os.getpid()} {started} {os.readlink('/proc/self/ns/pid')}\n".encode()
+    except OSError:
+        return b""
+
+
+def _is_writer_alive(text: bytes) -> bool:
+    """Returns whether the process that wrote a liveness file can be seen alive."""
+    writer = re.search(rb"(?m)^process (\d+) (\d+) (\S+)$", text)
+    if writer is None:
+        return False
+    pid, started, namespace = writer.groups()
+    is_in_our_namespace = _process_line().endswith(b" %s\n" % namespace)
+    # A process in a nested PID namespace has a different ID in this one.
+    for process in Path("/proc").glob(pid.decode() if is_in_our_namespace else "[0-9]*"):
+        with suppress(OSError):
+            if _read_stat(process)[_START_TIME] != started:
+                continue
+            status = (process / "status").read_bytes()
+            is_writer = is_in_our_namespace or re.search(rb"(?m)^NSpid:\t.+\t%s$" % pid, status)
+            if is_writer and any(map(_is_running, (process / "task").iterdir())):
+                return True
+    return False
+
+
+def _is_running(thread: Path) -> bool:
+    try:
+        fields = _read_stat(thread)
+    except OSError:
+        return False
+    return fields[_STATE] not in (b"Z", b"X") and not int(fields[_FLAGS]) & _PF_EXITING
+
+
+def _read_stat(process: Path) -> list[bytes]:
+    """Returns the fields of `stat` that follow the command name, which can contain any text."""
+    return (process / "stat").read_bytes().rpartition(b")")[2].split()
 
 
 class LivenessFile:
@@ -117,7 +163,7 @@ class LivenessFile:
         descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            self._end = os.write(descriptor, _first_line(os.fstat(descriptor)))
+            self._end = os.write(descriptor, _first_line(os.fstat(descriptor)) + _process_line())
             # Publish the file now that it is locked.
             new.rename(self._path)
         except OSError:
