@@ -1,6 +1,7 @@
 package lockring
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -51,6 +52,7 @@ type settings struct {
 	kind                    sessionKind
 	owner                   string // Config.Owner, or the name of a ring member
 	ttl, lockDelay, maxHold time.Duration
+	hasMaxHold              bool
 	mode                    any // the request's JSON "mode" field; nil for an exclusive lock
 	value                   string
 	waits                   bool // false for TryLock and TryLockAll
@@ -60,6 +62,14 @@ type settings struct {
 	// spent is how much of the retry timeout a non-waiting call has used. All requests of the call
 	// share it.
 	spent *time.Duration
+}
+
+func (s *settings) checkDurations() error {
+	err := cmp.Or(ttlRange.check(s.ttl), lockDelayRange.check(s.lockDelay))
+	if err == nil && s.hasMaxHold {
+		return maxHoldRange.check(s.maxHold)
+	}
+	return err
 }
 
 // limitRetries sets the retry timeout of r. A waiting call retries until its context is done, while
@@ -123,9 +133,10 @@ func LockDelay(delay time.Duration) Option {
 }
 
 // MaxHold limits how long the lock can be held after it is granted, even if the client keeps
-// renewing it. This prevents a holder that hangs from keeping the lock forever.
+// renewing it. This prevents a holder that hangs from keeping the lock forever. The limit must be
+// between 1 ms and 30 days.
 func MaxHold(limit time.Duration) Option {
-	return func(s *settings) { s.maxHold = limit }
+	return func(s *settings) { s.maxHold, s.hasMaxHold = limit, true }
 }
 
 // Lock acquires the named lock, waiting until the lock is granted or ctx is done. The context
@@ -190,6 +201,9 @@ func (c *Client) lock(
 	settings.ttl = c.config.TTL
 	for _, option := range options {
 		option(&settings)
+	}
+	if err := settings.checkDurations(); err != nil {
+		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), err)
 	}
 	if _, hasPermits := settings.mode.(map[string]int); hasPermits && len(sorted) < len(names) {
 		return nil, fmt.Errorf("lockring: a semaphore must not be listed twice, got %q; "+

@@ -104,11 +104,14 @@ type Client struct {
 // New creates a client with the given settings. It does not contact the cluster: the client
 // connects when it sends its first request.
 func New(config Config) (*Client, error) {
+	config.TTL = cmp.Or(config.TTL, defaultTTL)
+	if err := ttlRange.check(config.TTL); err != nil {
+		return nil, fmt.Errorf("lockring: %w", err)
+	}
 	cluster, err := newCluster(config)
 	if err != nil {
 		return nil, fmt.Errorf("lockring: %w", err)
 	}
-	config.TTL = cmp.Or(config.TTL, defaultTTL)
 	config.Owner = cmp.Or(config.Owner, defaultOwner())
 	c := &Client{
 		config: config, cluster: cluster, renewer: newRenewer(cluster),

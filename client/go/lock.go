@@ -136,14 +136,22 @@ func (l *Lock) Revocation() Revocation {
 // The error matches [ErrLost] if the lease had already ended, which means that another client may
 // have held the lock in the meantime. After any other error, the lease ends no later than when its
 // TTL expires.
-func (l *Lock) Unlock() error { return l.Complete(noPeriod) }
+func (l *Lock) Unlock() error { return l.release(noPeriod) }
 
 // Complete releases the lock after a successful run of a job that must run only once per period. It
 // is like [Lock.Unlock], except that no client can acquire the lock again until period has passed
-// since the lock was granted. The period is limited to 366 days.
+// since the lock was granted. Unless the period is between 1 ms and 366 days, Complete fails and
+// the lock remains held.
 //
 // If the job has failed, call Unlock instead, so that the job can be retried.
 func (l *Lock) Complete(period time.Duration) error {
+	if err := periodRange.check(period); err != nil {
+		return fmt.Errorf("lockring: complete %q: %w", l.session.state.label, err)
+	}
+	return l.release(period)
+}
+
+func (l *Lock) release(period time.Duration) error {
 	l.cleanup.Stop()
 	s := l.session
 	isFirst := s.close(ErrUnlocked, period)

@@ -78,7 +78,7 @@ func (m *Member) Handler(next http.Handler, config HandlerConfig) http.Handler {
 		panic("lockring: HandlerConfig.Key is nil")
 	}
 	config.BodyBytesMax = cmp.Or(config.BodyBytesMax, 8<<20)
-	config.HoldTimeout = cmp.Or(config.HoldTimeout, 10*time.Second)
+	config.HoldTimeout = min(cmp.Or(config.HoldTimeout, 10*time.Second), forever)
 	config.ForwardTimeout = cmp.Or(config.ForwardTimeout, 30*time.Second)
 	config.Grace = cmp.Or(config.Grace, 5*time.Second)
 	return &handler{

@@ -110,7 +110,10 @@ func (r *Ring) Join(ctx context.Context, config MemberConfig) (*Member, error) {
 	config.Addresses = maps.Clone(config.Addresses)
 	config.Weight = cmp.Or(config.Weight, 1)
 	config.TTL = cmp.Or(config.TTL, r.client.config.TTL)
-	config.StallTimeout = cmp.Or(config.StallTimeout, 20*time.Second)
+	if err := ttlRange.check(config.TTL); err != nil {
+		return nil, fmt.Errorf("lockring: join ring %q: %w", r.name, err)
+	}
+	config.StallTimeout = min(cmp.Or(config.StallTimeout, 20*time.Second), forever)
 	m := &Member{
 		ring: r, config: config,
 		done: make(chan struct{}), wake: make(chan struct{}, 1), changed: make(chan struct{}),

@@ -2,6 +2,7 @@ package lockring
 
 import (
 	"context"
+	"fmt"
 	"math/rand/v2"
 	"time"
 )
@@ -66,4 +67,26 @@ func milliseconds(d time.Duration) int64 {
 		return d.Milliseconds() + 1
 	}
 	return d.Milliseconds()
+}
+
+// A durationRange contains the values that the cluster accepts for a duration.
+type durationRange struct {
+	name     string
+	min, max time.Duration
+}
+
+const day = 24 * time.Hour
+
+var (
+	ttlRange       = durationRange{"the TTL", 500 * time.Millisecond, 30 * day}
+	lockDelayRange = durationRange{"the lock delay", 0, time.Minute}
+	maxHoldRange   = durationRange{"the maximum hold time", time.Millisecond, 30 * day}
+	periodRange    = durationRange{"the period", time.Millisecond, 366 * day}
+)
+
+func (r durationRange) check(d time.Duration) error {
+	if d < r.min || d > r.max {
+		return fmt.Errorf("%s must be between %v and %v, got %v", r.name, r.min, r.max, d)
+	}
+	return nil
 }

@@ -103,9 +103,9 @@ pub(crate) async fn sleep_until(end: BootTime) {
     }
 }
 
-/// Converts a duration to whole milliseconds for a request, saturating on overflow.
+/// Rounds a duration up to whole milliseconds for a request, saturating on overflow.
 pub(crate) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -117,6 +117,7 @@
 mod calls;
 mod client;
 mod countdown;
+mod durations;
 mod election;
 mod error;
 mod events;

@@ -11,6 +11,8 @@ import time
 from cluster import Proxy
 from program import LONG_TTL, SOON, until
 
+DAY = 86_400_000
+
 
 def tasks_share_a_lock(cluster):
     """The threads or tasks of a program exclude each other."""
@@ -117,6 +119,29 @@ def refusal_has_a_reason(cluster):
         left_ms = answer.get("retry_after_ms") or 0
         assert delay_ms / 100 <= left_ms <= delay_ms, (call.name, answer)
     running.release()
+
+
+def duration_is_out_of_range(cluster):
+    """A client rejects a duration that the cluster would reject, before it sends a request."""
+    requests = []
+    program = cluster.start_program(
+        [cluster.start_balancer(lambda it: requests.append(it) or it).url]
+    )
+    for field, values in {
+        "ttl_ms": (499, 30 * DAY + 1),
+        "lock_delay_ms": (60_001,),
+        "max_hold_ms": (0, 30 * DAY + 1),
+    }.items():
+        for value in values:
+            answer = program.request("a", **{field: value}).answer()
+            assert "must be between" in answer.get("error", ""), (field, value, answer)
+    assert not requests
+
+    for period in (0, 366 * DAY + 1):
+        lock = program.lock("a", ttl_ms=LONG_TTL)
+        answer = lock.run("complete", period_ms=period)
+        assert "must be between" in answer.get("error", ""), (period, answer)
+        lock.run("release")
 
 
 def leader_is_observed(cluster):

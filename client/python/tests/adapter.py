@@ -219,7 +219,7 @@ async def hold(
                 leases[number] = lease
                 granted.set_result({"fence": lease.fence, "index": lease.index})
                 report(number, lease, "revoked", "reason")
-                if period_ms := (await asyncio.shield(end)).get("period_ms"):
+                if (period_ms := (await asyncio.shield(end)).get("period_ms")) is not None:
                     await asyncio.to_thread(lease.complete, period_ms / 1000)
     except LockLost as error:
         write(lost=number, why=str(error))

@@ -2,6 +2,7 @@
 
 import asyncio
 import multiprocessing
+import math
 import os
 import pathlib
 import pickle
@@ -18,6 +19,7 @@ import unittest
 from collections.abc import AsyncIterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import closing
+from typing import Any
 from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, wait_until
@@ -338,8 +340,9 @@ class ClientTest(unittest.TestCase):
 
     def test_job_can_be_repeated_after_complete_has_failed(self) -> None:
         lock = self.client.lock("unfinished", ttl=LONG)
-        with lock as job:
-            self.assertRaises(Refused, job.complete, period=0)
+        # The cluster rejects a period of 0.
+        with lock as job, mock.patch("lockring._lock.milliseconds", return_value=0):
+            self.assertRaises(Refused, job.complete, period=3600)
             self.assertFalse(job.is_valid())
         with lock as job:
             call("POST", "/v1/locks/unfinished/break", {"reason": "test"})
@@ -399,8 +402,18 @@ class ClientTest(unittest.TestCase):
 
     def test_refusal_has_a_code(self) -> None:
         with self.assertRaises(Refused) as refused:
-            self.client.lock("x", ttl=0.001).acquire()
+            self.client.lock("x", permits=(2, 1)).acquire()
         self.assertEqual(refused.exception.code, "invalid")
+
+    def test_durations_that_are_not_finite_are_rejected_at_once(self) -> None:
+        for value in (math.nan, math.inf, -1.0):
+            for name in ("ttl", "lock_delay", "max_hold"):
+                options: dict[str, Any] = {name: value}
+                self.assertRaisesRegex(ValueError, name, self.client.lock, "x", **options)
+            with self.client.lock("durations", ttl=LONG + 0.0001, timeout=math.inf) as lease:
+                self.assertRaisesRegex(ValueError, "period", lease.complete, value)
+        self.assertRaisesRegex(ValueError, "timeout", self.client.lock, "x", timeout=math.nan)
+        self.assertRaisesRegex(ValueError, "timeout", Client, timeout=math.nan)
 
     def test_errors_can_be_sent_to_another_process(self) -> None:
         for error in (Refused({"code": "invalid"}), NotServed("a", {"http": "b"}), LockLost("c")):

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::keep::{HeldLeases, Lease, ReleaseRequest, as_loss};
 use super::validity::Revocation;
 use crate::client::Client;
+use crate::durations;
 use crate::error::{Error, LostCause};
 use crate::wire::{Mode, SetValue};
 
@@ -223,8 +224,9 @@ impl LockGuard {
     /// without being polled, the lock is released in the background and the period applies.
     ///
     /// # Errors
-    /// See [`Self::release`]. After an error, the period may not be in effect, so the job may run
-    /// again.
+    /// See [`Self::release`]. Unless `period` is between 1 ms and 366 days, returns
+    /// [`Error::Invalid`] and drops the guard. After an error, the period may not be in effect, so
+    /// the job may run again.
     pub fn complete(self, period: Duration) -> impl Future<Output = Result<(), Error>> + Send {
         let completion = Completion {
             guard: Some(self),
@@ -236,6 +238,7 @@ impl LockGuard {
     /// Asks the background task to release the lock, and waits for the result.
     async fn send_release(self, once_per: Option<Duration>) -> Result<(), Error> {
         self.client.sessions().check_process()?;
+        durations::PERIOD.check(once_per)?;
         let (result, released) = oneshot::channel();
         // If the lease is lost, the task drops this request without replying.
         drop(self.held.release.send(ReleaseRequest { once_per, result }));

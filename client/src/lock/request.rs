@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use super::acquire::{Acquisition, Options};
 use super::guard::{LockGuard, MultiGuard};
 use crate::client::Client;
+use crate::durations;
 use crate::error::Error;
 use crate::wire::{LockName, Mode, Want, Wants};
 
@@ -146,7 +147,7 @@ impl<G> LockRequest<G> {
     /// Sets the session's TTL, which determines how long other clients must wait for the lock if
     /// this process crashes or is partitioned from the cluster. Default: 10 s.
     ///
-    /// The TTL must be between 500 ms and 30 days, unless the cluster is configured with different
+    /// The TTL must be between 500 ms and 30 days, and the cluster can be configured with narrower
     /// limits.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.options.session.ttl = Some(ttl);
@@ -193,6 +194,10 @@ impl<G> LockRequest<G> {
             options,
             guard,
         } = self;
+        durations::TTL.check(options.session.ttl)?;
+        durations::LOCK_DELAY.check(options.session.lock_delay)?;
+        durations::MAX_HOLD.check(options.max_hold)?;
+
         let parse_want = |(lock, mode): (String, Mode)| match LockName::parse(&lock) {
             Ok(lock) => Ok(Want { lock, mode }),
             Err(error) => Err(Error::invalid("lock name", error)),

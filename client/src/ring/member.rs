@@ -21,6 +21,7 @@ use super::heartbeat::Heartbeat;
 use super::keeper::{JoinSettings, Keeper};
 use super::slot_gates::SlotGates;
 use super::view::RingView;
+use crate::durations;
 use crate::error::Error;
 use crate::unfold::Unfold;
 use crate::watch::wait_until;
@@ -262,6 +263,7 @@ impl MembershipBuilder {
     /// Returns an [`Error`] only if retrying would not help, for example because a setting is
     /// invalid, permission is denied or the client is closed.
     pub async fn join(self, handler: impl SlotHandler) -> Result<Membership, Error> {
+        durations::TTL.check(Some(self.ttl))?;
         let invalid = Error::invalid;
         let settings = JoinSettings {
             member: MemberName::parse(&self.member)

@@ -343,7 +343,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
     ) -> Result<SlotGuard, AnyResponse> {
         let Shared { member, held, .. } = &*self.shared;
         let own = &member.shared;
-        let deadline = Instant::now() + self.limits.hold_timeout;
+        let started = Instant::now();
         let mut permit = None;
 
         loop {
@@ -371,7 +371,7 @@ impl<C: Connect + Clone + Send + Sync + 'static> ShardLayer<C> {
             if permit.is_none() {
                 permit = held.try_acquire().ok();
             }
-            if permit.is_none() || Instant::now() >= deadline {
+            if permit.is_none() || started.elapsed() >= self.limits.hold_timeout {
                 if target_session.is_some() {
                     return Err(rejection());
                 }

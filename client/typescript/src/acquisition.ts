@@ -13,6 +13,7 @@ import { debuglog } from "node:util";
 import { bootTime, keepAlive } from "./clock.js";
 import { type Call, Deadline, isRefused, lockPath, type Response } from "./cluster.js";
 import { reserveDescriptor } from "./descriptors.js";
+import { checkDuration, checkTimeout } from "./durations.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
 import { RefusedError } from "./errors.js";
 import { readHolders } from "./observer.js";
@@ -71,7 +72,13 @@ export class Acquisition {
   readonly #deadline: Deadline;
 
   constructor(context: Context, names: readonly string[], options: LockOptions) {
-    if (Number.isNaN(options.waitMs)) throw new TypeError("waitMs must be a number, got NaN");
+    options = {
+      ...options,
+      waitMs: checkTimeout("waitMs", options.waitMs),
+      ttlMs: checkDuration("ttlMs", options.ttlMs),
+      lockDelayMs: checkDuration("lockDelayMs", options.lockDelayMs),
+      maxHoldMs: checkDuration("maxHoldMs", options.maxHoldMs),
+    };
     this.#context = context;
     this.#names = [...new Set(names)].sort(compareBytes);
     this.#options = options;

@@ -1,5 +1,6 @@
 /** The handle that the application receives for an acquired lock. */
 
+import { checkDuration } from "./durations.js";
 import { LockLostError } from "./errors.js";
 import { checkKeys, checkOptions, type ReleaseOptions } from "./options.js";
 import type { Session } from "./session.js";
@@ -86,9 +87,10 @@ export class Lock {
   async release(options: ReleaseOptions = {}): Promise<void> {
     checkOptions(options);
     checkKeys(options, ["oncePerMs"]);
+    const oncePerMs = checkDuration("oncePerMs", options.oncePerMs);
     this.#isWatched = true;
     finalizer.unregister(this);
-    await this.#session.release(options.oncePerMs);
+    await this.#session.release(oncePerMs);
   }
 
   /**

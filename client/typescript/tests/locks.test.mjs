@@ -240,10 +240,29 @@ describe("client", { concurrency: true }, () => {
   });
 
   it("rejects invalid settings", async () => {
-    await assert.rejects(client.lock("invalid", { ttlMs: 1 }), { code: "invalid" });
+    await assert.rejects(client.lock("invalid", { mode: "wrong" }), { code: "invalid" });
     assert.throws(() => new Client("localhost:7420"), /endpoint must be .*, got localhost:7420/);
     const isSecret = (error) => !error.message.includes("secret");
     assert.throws(() => new Client(endpoints, { token: "secret\nsecret" }), isSecret);
+  });
+
+  it("rejects durations that are not finite numbers", async () => {
+    const lock = await client.lock("durations", { ttlMs: LONG_MS, waitMs: Infinity });
+    for (const ms of [NaN, Infinity, -1, null, "1000"]) {
+      for (const name of ["ttlMs", "lockDelayMs", "maxHoldMs"]) {
+        await assert.rejects(client.lock("durations", { [name]: ms }), new RegExp(name));
+      }
+      await assert.rejects(lock.release({ oncePerMs: ms }), /oncePerMs/);
+    }
+    await assert.rejects(client.lock("durations", { waitMs: NaN }), /waitMs/);
+    await lock.release();
+  });
+
+  it("rounds fractions of a millisecond up", async () => {
+    const ms = LONG_MS + 0.5;
+    const lock = await client.lock("fractions", { ttlMs: ms, maxHoldMs: ms, lockDelayMs: 0.5 });
+    await lock.release({ oncePerMs: ms });
+    await assert.rejects(client.lock("fractions", { waitMs: -1 }), { delayCause: "once_per" });
   });
 
   it("rejects an argument in the wrong place", async () => {

@@ -30,7 +30,7 @@ type command struct {
 	TTL                  milliseconds  `json:"ttl_ms"`
 	Wait                 *milliseconds `json:"wait_ms"`
 	LockDelay            milliseconds  `json:"lock_delay_ms"`
-	MaxHold              milliseconds  `json:"max_hold_ms"`
+	MaxHold              *milliseconds `json:"max_hold_ms"`
 	Period               milliseconds  `json:"period_ms"`
 }
 
@@ -170,9 +170,9 @@ func (c command) lock(ctx context.Context) (lock *lockring.Lock, err error) {
 }
 
 func (c command) options() []lockring.Option {
-	options := []lockring.Option{
-		lockring.LockDelay(c.LockDelay.duration()),
-		lockring.MaxHold(c.MaxHold.duration()),
+	options := []lockring.Option{lockring.LockDelay(c.LockDelay.duration())}
+	if c.MaxHold != nil {
+		options = append(options, lockring.MaxHold(c.MaxHold.duration()))
 	}
 	if c.TTL != 0 {
 		options = append(options, lockring.TTL(c.TTL.duration()))

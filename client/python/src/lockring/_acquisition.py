@@ -34,6 +34,7 @@ from ._background import (
 )
 from ._clock import boot_time
 from ._cluster import Deadline
+from ._durations import milliseconds
 from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
 from ._limiter import BlockMutex, Limiter
 from ._session import Session, SessionSettings
@@ -349,7 +350,7 @@ class Acquisition:
         """
         fields = dict(body)
         if self.options.max_hold is not None:
-            fields["max_hold_ms"] = round(self.options.max_hold * 1000)
+            fields["max_hold_ms"] = milliseconds(self.options.max_hold)
         if wait > 0.0:
             fields["wait_ms"] = math.ceil(wait * 1000)
         request = session.post(path, fields, wait=wait, deadline=self._deadline)

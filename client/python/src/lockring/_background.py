@@ -18,6 +18,7 @@ import importlib
 import logging
 import os
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Generator
 from concurrent.futures import CancelledError
@@ -25,6 +26,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, Callable, Generic, Optional, TypeVar
 
+from ._durations import check_timeout
 from ._errors import Error
 from ._gil import Selector
 
@@ -74,6 +76,8 @@ class Notice:
 
     def wait(self, timeout: Optional[float] = None) -> bool:
         """Blocks until the event occurs or `timeout` seconds have passed. Returns `is_set()`."""
+        if timeout is not None:
+            timeout = min(check_timeout("timeout", timeout), threading.TIMEOUT_MAX / 2)
         monkey = sys.modules.get("gevent.monkey")
         if monkey and monkey.is_anything_patched():
             self._wait_in_greenlet(timeout)
@@ -82,7 +86,7 @@ class Notice:
         waiter.acquire()
         self._add(waiter.release)
         try:
-            waiter.acquire(timeout=-1 if timeout is None else max(0.0, timeout))
+            waiter.acquire(timeout=-1 if timeout is None else timeout)
         finally:
             self._remove(waiter.release)
         return self.is_set()

@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 from ._acquisition import LockOptions, path_of
 from ._background import Call, call_soon, can_wait, create_detached_task, run
+from ._durations import LOCK_DELAY, MAX_HOLD, TTL, check_timeout
 from ._election import Observer
 from ._errors import Refused
 from ._lock import Lock
@@ -90,6 +91,13 @@ class Client:
         - `owner`: a label for the holder that other clients can see. The default is `HOST/PID`.
         - `value`: a string that other clients can read, such as the holder's address.
         """
+        TTL.check(ttl)
+        LOCK_DELAY.check(lock_delay)
+        if max_hold is not None:
+            MAX_HOLD.check(max_hold)
+        if timeout is not None:
+            timeout = check_timeout("timeout", timeout)
+
         names = tuple(dict.fromkeys((name, *others)))
         mode: object = "shared" if shared else "exclusive"
         if permits is not None:
@@ -195,6 +203,8 @@ class Client:
         seconds, the member stops serving and leaves the ring permanently (see `Member.left`). The
         process should then exit.
         """
+        TTL.check(ttl)
+        stall_timeout = check_timeout("stall_timeout", stall_timeout)
         settings = {"weight": weight, "addresses": addresses or {}}
         return Member(
             self._sessions(), ring, member, settings, ttl, stall_timeout, take_over, give_up, lose

@@ -10,6 +10,7 @@ from typing import Any, Callable, Optional
 
 from ._acquisition import Acquisition, LockOptions
 from ._background import Call, Notice, call_soon
+from ._durations import PERIOD, milliseconds
 from ._errors import Error, LockLost
 from ._limiter import BlockMutex
 from ._sessions import Sessions
@@ -78,10 +79,11 @@ class Lease:
         granted. If the job has failed, call `release` instead, so that the job can be retried
         immediately.
 
-        Raises `LockLost` if the lease had already ended. After any error, the lease is no longer
-        valid, and the job may run again within the period.
+        Raises `ValueError`, and keeps the lock, unless `period` is between 1 ms and 366 days.
+        Raises `LockLost` if the lease had already ended. After any error but `ValueError`, the
+        lease is no longer valid, and the job may run again within the period.
         """
-        if call := self._acquisition.release(round(period * 1000)):
+        if call := self._acquisition.release(milliseconds(PERIOD.check(period))):
             call.result()
 
     def __copy__(self) -> "Lease":

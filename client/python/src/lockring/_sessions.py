@@ -10,6 +10,7 @@ from typing import Optional
 
 from ._background import Notice, call_soon, cancel_on, completes_within, create_task, log
 from ._cluster import Cluster, Deadline
+from ._durations import milliseconds
 from ._errors import Closed, Error, Refused
 from ._liveness import LivenessFile, find_dead
 from ._renewer import Renewer
@@ -63,7 +64,7 @@ class Sessions:
         _instances.add(self)
         ttl, owner, lock_delay = settings
         owner = _default_owner() if owner is None else owner
-        times = {"ttl_ms": round(ttl * 1000), "lock_delay_ms": round(lock_delay * 1000)}
+        times = {"ttl_ms": milliseconds(ttl), "lock_delay_ms": milliseconds(lock_delay)}
         body = {**times, "owner": owner}
 
         # `cancel_on` returns `None` if the client is closed, and `check_open` then raises.

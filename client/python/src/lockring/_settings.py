@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any, Optional, Union
 from urllib.parse import urlsplit
 
+from ._durations import check_timeout
+
 File = Union[str, "os.PathLike[str]"]
 #: The endpoints of `lockring dev`.
 DEFAULT_ENDPOINTS = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440"
@@ -74,7 +76,7 @@ class Settings:
             raise ValueError("at least one endpoint is required")
 
         #: The default for how long a request is retried, in seconds.
-        self.timeout = timeout
+        self.timeout = check_timeout("timeout", timeout)
         #: The ID of the cluster that responded first, and the highest generation that this cluster
         #: has reported. The generation increases when a cluster is recovered or restored.
         self.cluster_id = ""

@@ -18,6 +18,7 @@ from urllib.parse import quote
 import h11
 
 from ._background import create_task, with_timeout
+from ._durations import check_timeout
 from ._errors import NotServed
 from ._forwarder import Connection, NotSent, Pool
 from ._ring import Member
@@ -92,9 +93,9 @@ class Sharded:
         self._member = member
         self._key = key
         self._body_bytes_max = body_bytes_max
-        self._hold_timeout = hold_timeout
-        self._forward_timeout = forward_timeout
-        self._grace = grace
+        self._hold_timeout = check_timeout("hold_timeout", hold_timeout)
+        self._forward_timeout = check_timeout("forward_timeout", forward_timeout)
+        self._grace = check_timeout("grace", grace)
         self._pool = Pool(tls)
         self._held_requests = 0
         member._forwards = True

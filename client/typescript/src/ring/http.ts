@@ -12,8 +12,9 @@ import type { Duplex } from "node:stream";
 import type { SecureContextOptions } from "node:tls";
 import { inspect } from "node:util";
 
+import { checkTimeout } from "../durations.js";
 import { clearTimeout, performance, setTimeout } from "../timers.js";
-import { abortable } from "../waiting.js";
+import { abortable, TIMER_MS_MAX } from "../waiting.js";
 import { Forwarder } from "./forward.js";
 import type { Guard } from "./guard.js";
 import type { Keeper } from "./keeper.js";
@@ -95,6 +96,7 @@ export function shard(
   handler: (request: IncomingMessage, response: ServerResponse) => unknown,
   options: ShardOptions,
 ): (request: IncomingMessage, response: ServerResponse) => Promise<void> {
+  options = checkTimeouts(options);
   const router = new Router(member.keeper, options);
   return (request, response) =>
     router.route(response, async (guard) => {
@@ -128,6 +130,7 @@ export function shardUpgrades(
   handler: (request: IncomingMessage, socket: Duplex, head: Buffer) => unknown,
   options: ShardOptions,
 ): (request: IncomingMessage, socket: Duplex, head: Buffer) => Promise<void> {
+  options = checkTimeouts(options);
   const router = new Router(member.keeper, options);
   return (request, socket, head) => {
     // The HTTP server removes its error listener on an upgrade, so a socket error would crash the
@@ -356,4 +359,14 @@ class Router {
 /** Tells the forwarding member that the request was not executed, so that it can retry. */
 function refuse(response: ServerResponse): void {
   respond(response, 421, "this ring member does not serve the key", { [FORWARDED]: "refused" });
+}
+
+/** Limits the timeouts to `TIMER_MS_MAX`, because a longer timer would fire immediately. */
+function checkTimeouts(options: ShardOptions): ShardOptions {
+  return {
+    ...options,
+    holdMs: checkTimeout("holdMs", options.holdMs, TIMER_MS_MAX),
+    forwardMs: checkTimeout("forwardMs", options.forwardMs, TIMER_MS_MAX),
+    graceMs: checkTimeout("graceMs", options.graceMs, TIMER_MS_MAX),
+  };
 }

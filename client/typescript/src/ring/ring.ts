@@ -1,6 +1,7 @@
 /** The public API for following and joining a ring. */
 
 import { keepAlive } from "../clock.js";
+import { checkDuration, checkTimeout } from "../durations.js";
 import type { Context } from "../session.js";
 import { Keeper } from "./keeper.js";
 import { Member, type MemberOptions } from "./member.js";
@@ -43,6 +44,11 @@ export class Ring {
    * restart, that session can belong to the previous process.
    */
   async join(name: string, options: MemberOptions = {}): Promise<Member> {
+    options = {
+      ...options,
+      ttlMs: checkDuration("ttlMs", options.ttlMs),
+      stallTimeoutMs: checkTimeout("stallTimeoutMs", options.stallTimeoutMs),
+    };
     return new Member(await Keeper.join(this.#view, name, options).finally(keepAlive()));
   }
 

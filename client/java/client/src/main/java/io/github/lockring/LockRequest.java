@@ -207,7 +207,7 @@ public final class LockRequest {
     var body = new JsonObject();
     body.addProperty("session", session);
     if (maxHold != null) {
-      body.addProperty("max_hold_ms", maxHold.toMillis());
+      body.addProperty("max_hold_ms", millis(maxHold));
     }
     return body;
   }
@@ -225,6 +225,11 @@ public final class LockRequest {
   static Duration checkTtl(Duration ttl) {
     checkRange("the TTL", ttl, Duration.ofMillis(500), Duration.ofDays(30));
     return ttl;
+  }
+
+  /** Rounds up to whole milliseconds. */
+  static long millis(Duration duration) {
+    return duration.plusNanos(999_999).toMillis();
   }
 
   static void checkRange(String what, Duration value, Duration min, Duration max) {

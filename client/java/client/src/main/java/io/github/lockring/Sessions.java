@@ -71,8 +71,8 @@ final class Sessions {
       Session.Settings settings, long deadline, CompletableFuture<?> caller) {
     var body = new JsonObject();
     body.addProperty("owner", owner);
-    body.addProperty("ttl_ms", settings.ttl().toMillis());
-    body.addProperty("lock_delay_ms", settings.lockDelay().toMillis());
+    body.addProperty("ttl_ms", LockRequest.millis(settings.ttl()));
+    body.addProperty("lock_delay_ms", LockRequest.millis(settings.lockDelay()));
     return Call.until(cluster, Request.post("/v1/sessions", body), deadline)
         .unlessDone(caller)
         .onRetry(this::freeQuota)
@@ -221,7 +221,7 @@ final class Sessions {
               body.addProperty("session", session.id);
               body.addProperty("fence", fence);
               if (!period.isZero()) {
-                body.addProperty("once_per_ms", period.toMillis());
+                body.addProperty("once_per_ms", LockRequest.millis(period));
               }
               releases.add(send(session, Request.post(Request.lockPath(name) + "/release", body)));
             });

@@ -89,7 +89,14 @@ final class Adapter {
     String name = command.get("name").getAsString();
     var limit =
         command.has("wait_ms") ? millis(command, "wait_ms") : Duration.ofNanos(Clock.FOREVER);
-    var wait = client.lockAsync(request(name, command), limit);
+    LockRequest request;
+    try {
+      request = request(name, command);
+    } catch (IllegalArgumentException e) {
+      answer(id, Map.of("error", e.toString()));
+      return;
+    }
+    var wait = client.lockAsync(request, limit);
     waits.put(id, wait);
     wait.whenComplete(
         (lease, error) -> {
