@@ -47,6 +47,9 @@ type Config struct {
 	// Behind a reverse proxy, an endpoint can include a path, as in https://example.org/lockring.
 	// The default is the cluster of "lockring dev":
 	// http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440.
+	//
+	// HOST:PORT means https if TLS is set, and otherwise http. With an access token and without
+	// TLS, an endpoint needs a scheme unless it is a loopback address.
 	Endpoints string
 	// TTL is how long a lock remains held without a renewal, and therefore how long other clients
 	// wait for the lock if this host fails. It must be between 500 ms and 30 days. With a short

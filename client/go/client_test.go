@@ -187,8 +187,8 @@ func TestWrongEndpointIsReported(t *testing.T) {
 	_, err := newClient(t, server.URL, never).Lock(t.Context(), "x")
 	expect(t, err, syscall.ECONNREFUSED)
 	expect(t, err, lockring.ErrUnavailable)
-	if _, err := lockring.New(lockring.Config{Endpoints: "127.0.0.1:7420"}); err == nil {
-		t.Error("an endpoint without http:// was accepted")
+	if _, err := lockring.New(lockring.Config{Endpoints: "ftp://127.0.0.1:7420"}); err == nil {
+		t.Error("an endpoint with another scheme was accepted")
 	}
 }
 

@@ -7,7 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/http"
+	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -67,6 +69,10 @@ func newCluster(config Config) (*cluster, error) {
 	}
 	c := &cluster{token: token, logger: config.Logger}
 	for endpoint := range strings.SplitSeq(cmp.Or(config.Endpoints, defaultEndpoints), ",") {
+		endpoint, err := withScheme(strings.TrimSpace(endpoint), config)
+		if err != nil {
+			return nil, err
+		}
 		n, err := newNode(endpoint, config.TLS)
 		if err != nil {
 			return nil, err
@@ -79,6 +85,28 @@ func newCluster(config Config) (*cluster, error) {
 		kindRelease: {available: releasesInFlightMax},
 	}
 	return c, nil
+}
+
+// withScheme adds the default scheme to an endpoint of the form HOST:PORT. It fails if the access
+// token would then leave the host unencrypted.
+func withScheme(endpoint string, config Config) (string, error) {
+	if endpoint == "" || strings.Contains(endpoint, "://") {
+		return endpoint, nil
+	}
+	if config.TLS != nil {
+		return "https://" + endpoint, nil
+	}
+	if (config.Token != "" || config.TokenFile != "") && !isLoopback("http://"+endpoint) {
+		return "", fmt.Errorf("endpoint %[1]s needs a scheme; use https://%[1]s, or http://%[1]s "+
+			"to send the access token unencrypted", endpoint)
+	}
+	return "http://" + endpoint, nil
+}
+
+func isLoopback(endpoint string) bool {
+	parsed, err := url.Parse(endpoint)
+	return err == nil && (strings.EqualFold(parsed.Hostname(), "localhost") ||
+		net.ParseIP(parsed.Hostname()).IsLoopback())
 }
 
 // log returns the logger. It looks up the default logger on each call, because the application can

@@ -50,22 +50,15 @@ func ConfigFromEnv() (Config, error) {
 }
 
 func endpointsFromEnv(tlsConfig *tls.Config) (string, error) {
-	scheme := "http://"
-	if tlsConfig != nil {
-		scheme = "https://"
-	}
 	list := cmp.Or(os.Getenv("LOCKRING_ENDPOINTS"), defaultEndpoints)
 	endpoints := strings.Fields(strings.ReplaceAll(list, ",", " "))
 	if len(endpoints) == 0 {
 		return "", fmt.Errorf("LOCKRING_ENDPOINTS must list at least one endpoint, got %q", list)
 	}
-	for i, url := range endpoints {
+	for _, url := range endpoints {
 		if tlsConfig != nil && strings.HasPrefix(url, "http://") {
 			return "", fmt.Errorf("endpoint %s is not encrypted, but TLS is configured; use "+
 				"https://", url)
-		}
-		if !strings.Contains(url, "://") {
-			endpoints[i] = scheme + url
 		}
 	}
 	return strings.Join(endpoints, ","), nil

@@ -5,6 +5,18 @@ import (
 	"testing"
 )
 
+func TestTokenThatIsSetLaterNeedsASchemeToo(t *testing.T) {
+	t.Setenv("LOCKRING_ENDPOINTS", "0.0.0.0:1")
+	config, err := ConfigFromEnv()
+	if err != nil {
+		t.Fatal(err)
+	}
+	config.Token = "secret"
+	if _, err := New(config); err == nil {
+		t.Error("the access token would be sent unencrypted")
+	}
+}
+
 func TestCertificateIsReloadedAfterAChangeOfDirectory(t *testing.T) {
 	create := func(name string) {
 		command := exec.Command("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes",

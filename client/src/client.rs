@@ -210,7 +210,8 @@ impl ClientBuilder {
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] if there is no endpoint, or if an endpoint or the access token is
-    /// invalid.
+    /// invalid. With an access token and without [TLS settings](Self::tls), an endpoint needs a
+    /// scheme unless it is a loopback address.
     pub fn build(mut self) -> Result<Client, Error> {
         if self.has_default_endpoints {
             self = self.endpoint(DEFAULT_ENDPOINTS);
@@ -221,11 +222,10 @@ impl ClientBuilder {
             self.tls = Some(Tls::builder().build()?);
         }
 
-        let parse = |url: &String| Endpoint::parse_with(url, self.tls.as_ref());
         let endpoints = self
             .endpoints
             .iter()
-            .map(parse)
+            .map(|url| self.parse_endpoint(url))
             .collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() {
             return Err(Error::invalid("client", "requires at least one endpoint"));
@@ -235,6 +235,19 @@ impl ClientBuilder {
         let transport = Transport::new(endpoints, self.token, self.timeouts)?;
         let pool = SessionPool::new(Sessions::start(transport)?);
         Ok(Client(Arc::new(ClientInner { pool })))
+    }
+
+    fn parse_endpoint(&self, url: &str) -> Result<Endpoint, Error> {
+        let endpoint = Endpoint::parse_with(url, self.tls.as_ref())?;
+        let is_plain_by_default = self.tls.is_none() && !url.contains("://");
+        if self.token.is_some() && is_plain_by_default && !endpoint.is_loopback() {
+            let why = format!(
+                "`{url}` needs a scheme; use https://{url}, or http://{url} to send the access \
+                 token unencrypted"
+            );
+            return Err(Error::invalid("endpoint", why));
+        }
+        Ok(endpoint)
     }
 }
 

@@ -260,6 +260,24 @@ def variables_configure_the_client(cluster):
         assert cluster.start_program(**wrong).process.wait(SOON) != 0
 
 
+def token_needs_a_scheme_or_loopback(cluster):
+    """A client sends no access token to a `HOST:PORT` that is not known to be loopback."""
+    requests = []
+    port = cluster.start_balancer(lambda it: requests.append(it) or it).port
+    # This address reaches the proxy, but is not a loopback address.
+    program = cluster.start_program([f"0.0.0.0:{port}"], LOCKRING_TOKEN="secret")
+    assert program.process.wait(SOON) != 0 and not requests
+    assert f"https://0.0.0.0:{port}" in cluster.warnings()
+
+    for endpoint, variables in {
+        f"http://0.0.0.0:{port}": {"LOCKRING_TOKEN": "secret"},
+        f"localhost:{port}": {"LOCKRING_TOKEN": "secret"},
+        f"[::1]:{port}": {"LOCKRING_TOKEN": "secret"},
+        f"0.0.0.0:{port}": {},
+    }.items():
+        cluster.start_program([endpoint], **variables).run("close")
+
+
 def owner_is_host_and_process(cluster):
     """By default, others see which process has a lock."""
     program = cluster.start_program()

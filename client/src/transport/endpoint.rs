@@ -1,7 +1,7 @@
 //! The address of a server.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::resolver::Resolver;
 use super::tls::Tls;
@@ -126,6 +126,13 @@ impl Endpoint {
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Whether the host is a loopback address or `localhost`. Other names are not resolved, because
+    /// their addresses can change.
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.host.eq_ignore_ascii_case("localhost")
+            || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
     /// The host and port, as in the URL.

@@ -15,14 +15,25 @@ export function readEnvironment(): { endpoints: string[]; options: ClientOptions
   if (Boolean(certFile) !== Boolean(keyFile)) {
     throw new TypeError("LOCKRING_CERT and LOCKRING_KEY must be set together");
   }
-  const scheme = ca || certFile ? "https://" : "http://";
-  const endpoints = (read("LOCKRING_ENDPOINTS") ?? DEFAULT_ENDPOINTS)
-    .split(/[,\s]/)
-    .filter(Boolean)
-    .map((url) => (url.includes("://") ? url : scheme + url));
   const token = read("LOCKRING_TOKEN");
   const tokenFile = read("LOCKRING_TOKEN_FILE");
+  const withScheme = (endpoint: string): string => {
+    if (endpoint.includes("://")) return endpoint;
+    if (ca || certFile) return `https://${endpoint}`;
+    const url = `http://${endpoint}`;
+    if (!(token || tokenFile) || isLoopback(url)) return url;
+    throw new TypeError(
+      `endpoint ${endpoint} needs a scheme; use https://${endpoint}, or ${url} to send the ` +
+        "access token unencrypted",
+    );
+  };
+  const list = read("LOCKRING_ENDPOINTS") ?? DEFAULT_ENDPOINTS;
+  const endpoints = list.split(/[,\s]/).filter(Boolean).map(withScheme);
   return { endpoints, options: { token, tokenFile, ca, certFile, keyFile } };
+}
+
+function isLoopback(url: string): boolean {
+  return URL.canParse(url) && /^(localhost|127(\.\d+){3}|\[::1\])$/.test(new URL(url).hostname);
 }
 
 /** Reads an environment variable. An empty variable is treated as unset. */

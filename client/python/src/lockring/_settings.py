@@ -1,5 +1,6 @@
 """The settings of a client, which forked processes inherit."""
 
+import ipaddress
 import os
 import re
 import ssl
@@ -126,10 +127,16 @@ def read_environment() -> dict[str, Any]:
     has_tls = bool(cafile or certfile)
     scheme = "https://" if has_tls else "http://"
     urls = (read("LOCKRING_ENDPOINTS") or DEFAULT_ENDPOINTS).replace(",", " ").split()
+    has_token = bool(read("LOCKRING_TOKEN") or read("LOCKRING_TOKEN_FILE"))
     for url in urls:
         if has_tls and url.startswith("http://"):
             raise ValueError(
                 f"endpoint {url} is not encrypted, but TLS is configured; use https://"
+            )
+        if has_token and not has_tls and "://" not in url and not _is_loopback(scheme + url):
+            raise ValueError(
+                f"endpoint {url} needs a scheme; use https://{url}, or http://{url} to send the "
+                "access token unencrypted"
             )
 
     return {
@@ -140,6 +147,14 @@ def read_environment() -> dict[str, Any]:
         "certfile": certfile,
         "keyfile": keyfile,
     }
+
+
+def _is_loopback(url: str) -> bool:
+    host = urlsplit(url).hostname or ""
+    try:
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def _read_ca(file: File) -> str:

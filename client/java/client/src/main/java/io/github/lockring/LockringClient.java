@@ -17,6 +17,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BiFunction;
 import java.util.function.Function;
 import java.util.function.Supplier;
+import java.util.regex.Pattern;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
@@ -246,6 +247,10 @@ public final class LockringClient implements AutoCloseable {
    * Configures and creates a client. Invalid settings cause an {@link IllegalArgumentException}.
    */
   public static final class Builder {
+    private static final Pattern LOOPBACK =
+        Pattern.compile(
+            "(?i)(localhost|127(\\.(25[0-5]|2[0-4]\\d|1?\\d?\\d)){3}|\\[::1]):\\d+(/.*)?");
+
     private String endpoints = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440";
     private Duration ttl = Duration.ofSeconds(10);
     private String owner;
@@ -372,14 +377,23 @@ public final class LockringClient implements AutoCloseable {
      * Adds the default scheme to an endpoint of the form {@code host:port}, with an optional path.
      * Any other endpoint, including a host without a port, is returned unchanged. Rejects {@code
      * http://} if TLS is configured, because such a client must not send its requests unencrypted.
+     * Also fails if the default scheme would let the access token leave the host unencrypted.
      */
     private String url(String endpoint) {
       if (tls != null && endpoint.startsWith("http://")) {
         throw new IllegalArgumentException(
             "endpoint " + endpoint + " is not encrypted, but TLS is configured; use https://");
       }
-      String scheme = tls == null ? "http://" : "https://";
-      return endpoint.matches("[^/]+:\\d+(/.*)?") ? scheme + endpoint : endpoint;
+      if (!endpoint.matches("[^/]+:\\d+(/.*)?")) {
+        return endpoint;
+      }
+      if (tls == null && token != null && !LOOPBACK.matcher(endpoint).matches()) {
+        throw new IllegalArgumentException(
+            ("endpoint %1$s needs a scheme; use https://%1$s, or http://%1$s to send the access"
+                    + " token unencrypted")
+                .formatted(endpoint));
+      }
+      return (tls == null ? "http://" : "https://") + endpoint;
     }
 
     /**
