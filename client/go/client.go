@@ -76,13 +76,38 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+// Format implements [fmt.Formatter]. It hides the secrets in the configuration.
+func (c Config) Format(state fmt.State, verb rune) {
+	fmt.Fprintf(state, fmt.FormatString(state, verb), c.redacted())
+}
+
+// LogValue implements [slog.LogValuer]. It hides the secrets in the configuration.
+func (c Config) LogValue() slog.Value { return slog.AnyValue(c.redacted()) }
+
+// printedConfig is a Config without its methods.
+type printedConfig Config
+
+func (c Config) redacted() printedConfig {
+	const hidden = "<hidden>"
+	if c.Token != "" {
+		c.Token = hidden
+	}
+	if strings.ContainsAny(c.Endpoints, secretMarkers) {
+		c.Endpoints = hidden
+	}
+	if c.TLS != nil {
+		c.TLS = new(tls.Config) // The original can contain private keys.
+	}
+	return printedConfig(c)
+}
+
 // A Client acquires locks and renews them in the background, batching the renewals into shared
 // requests.
 //
 // A Client is safe for concurrent use. Goroutines that share a client exclude each other in the
 // same way as separate processes do.
 type Client struct {
-	config   Config
+	config   printedConfig // without secrets, because package fmt prints unexported fields
 	cluster  *cluster
 	renewer  *renewer
 	liveness livenessFile
@@ -117,7 +142,7 @@ func New(config Config) (*Client, error) {
 	}
 	config.Owner = cmp.Or(config.Owner, defaultOwner())
 	c := &Client{
-		config: config, cluster: cluster, renewer: newRenewer(cluster),
+		config: config.redacted(), cluster: cluster, renewer: newRenewer(cluster),
 		deathScanDone: make(chan struct{}), sessions: make(map[*session]struct{}),
 		idle: make(map[poolKey][]*session),
 	}

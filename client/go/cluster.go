@@ -38,6 +38,12 @@ const (
 	lifoTime = time.Second
 )
 
+// secretMarkers are the characters that delimit the parts of a URL in which secrets are passed.
+const secretMarkers = "@?#"
+
+var errSecretInEndpoint = errors.New(
+	"endpoint must not contain credentials, a query or a fragment (@, ? or #)")
+
 // errForeign is the error of one node. If all nodes return it, the call fails with ErrOtherCluster.
 var errForeign = errors.New("this node belongs to a different cluster from the one this " +
 	"client has been using")
@@ -63,6 +69,11 @@ type cluster struct {
 }
 
 func newCluster(config Config) (*cluster, error) {
+	// Check the whole list first: other errors quote an endpoint, and a password can contain a
+	// comma.
+	if strings.ContainsAny(config.Endpoints, secretMarkers) {
+		return nil, errSecretInEndpoint
+	}
 	token, err := newToken(config)
 	if err != nil {
 		return nil, err

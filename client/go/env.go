@@ -51,6 +51,9 @@ func ConfigFromEnv() (Config, error) {
 
 func endpointsFromEnv(tlsConfig *tls.Config) (string, error) {
 	list := cmp.Or(os.Getenv("LOCKRING_ENDPOINTS"), defaultEndpoints)
+	if strings.ContainsAny(list, secretMarkers) {
+		return "", errSecretInEndpoint
+	}
 	endpoints := strings.Fields(strings.ReplaceAll(list, ",", " "))
 	if len(endpoints) == 0 {
 		return "", fmt.Errorf("LOCKRING_ENDPOINTS must list at least one endpoint, got %q", list)
@@ -93,7 +96,7 @@ func tlsFromEnv() (*tls.Config, error) {
 	if certFile != "" {
 		pair := &keyPair{certFile: absolutePath(certFile), keyFile: absolutePath(keyFile)}
 		if err := pair.load(); err != nil {
-			return nil, fmt.Errorf("LOCKRING_CERT and LOCKRING_KEY: %w", err)
+			return nil, fmt.Errorf("LOCKRING_CERT and LOCKRING_KEY: %w", withoutPath(err))
 		}
 		config.GetClientCertificate = pair.get
 	}

@@ -1,7 +1,10 @@
 package lockring
 
 import (
+	"fmt"
+	"log/slog"
 	"os/exec"
+	"strings"
 	"testing"
 )
 
@@ -14,6 +17,23 @@ func TestTokenThatIsSetLaterNeedsASchemeToo(t *testing.T) {
 	config.Token = "secret"
 	if _, err := New(config); err == nil {
 		t.Error("the access token would be sent unencrypted")
+	}
+}
+
+func TestPrintedObjectsContainNoSecret(t *testing.T) {
+	config := Config{Token: "hunter2"}
+	client, err := New(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	config.Endpoints = "http://user:hunter2@localhost"
+	var printed strings.Builder
+	for _, object := range []any{config, &config, client} {
+		fmt.Fprintf(&printed, "%[1]v %+[1]v %#[1]v %[1]s", object)
+		slog.New(slog.NewJSONHandler(&printed, nil)).Info("", "object", object)
+	}
+	if strings.Contains(printed.String(), "hunter2") {
+		t.Error(printed.String())
 	}
 }
 

@@ -61,7 +61,7 @@ type node struct {
 func newNode(endpoint string, config *tls.Config) (*node, error) {
 	endpoint = strings.TrimRight(strings.TrimSpace(endpoint), "/")
 	parsed, err := url.Parse(endpoint)
-	if err != nil || parsed.Hostname() == "" || strings.ContainsAny(endpoint, "?#") ||
+	if err != nil || parsed.Hostname() == "" ||
 		(parsed.Scheme != "http" && parsed.Scheme != "https") {
 		return nil, fmt.Errorf("endpoint must be http[s]://HOST[:PORT][/PATH], got %q", endpoint)
 	}

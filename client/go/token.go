@@ -28,10 +28,18 @@ func newToken(config Config) (*token, error) {
 		t.file = absolutePath(t.file)
 		text, err := os.ReadFile(t.file)
 		if err = cmp.Or(err, t.set(string(text))); err != nil {
-			return nil, fmt.Errorf("token file %s: %w", t.file, err)
+			return nil, fmt.Errorf("token file: %w", withoutPath(err))
 		}
 	}
 	return t, nil
+}
+
+// withoutPath removes the path from an error. By mistake, the path may be the secret itself.
+func withoutPath(err error) error {
+	if failed := new(os.PathError); errors.As(err, &failed) {
+		return failed.Err
+	}
+	return err
 }
 
 // get returns the current access token, or "" if there is none. If the token file is missing or

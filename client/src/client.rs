@@ -8,7 +8,7 @@ use std::{env, fmt};
 
 use crate::error::Error;
 use crate::session::{SessionPool, Sessions};
-use crate::transport::endpoint::Endpoint;
+use crate::transport::endpoint::{Endpoint, reject_secrets};
 use crate::transport::endpoints::Endpoints;
 use crate::transport::tls::{Tls, TlsBuilder};
 use crate::transport::token::Token;
@@ -75,11 +75,14 @@ pub struct ClientBuilder {
     timeouts: Timeouts,
 }
 
-/// Omits the access token, which is a secret.
+/// Omits the access token, and endpoints that may contain a secret.
 impl fmt::Debug for ClientBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientBuilder")
-            .field("endpoints", &self.endpoints)
+        let mut fields = f.debug_struct("ClientBuilder");
+        if reject_secrets(&self.endpoints.concat()).is_ok() {
+            fields.field("endpoints", &self.endpoints);
+        }
+        fields
             .field("timeouts", &self.timeouts)
             .finish_non_exhaustive()
     }
@@ -216,6 +219,8 @@ impl ClientBuilder {
         if self.has_default_endpoints {
             self = self.endpoint(DEFAULT_ENDPOINTS);
         }
+        // Check the whole list first, because a password can contain a comma.
+        reject_secrets(&self.endpoints.concat())?;
         self.timeouts.call = self.timeouts.call.min(TIMEOUT_MAX);
         self.timeouts.attempt = self.timeouts.attempt.min(TIMEOUT_MAX);
         if self.tls.is_none() && self.endpoints.iter().any(|url| url.starts_with("https://")) {
@@ -341,6 +346,13 @@ mod tests {
         let client = builder.build().unwrap();
         let server = client.transport().endpoints.pick();
         server.endpoint.url().to_owned()
+    }
+
+    #[test]
+    fn printed_builder_contains_no_secret() {
+        let builder = Client::builder().endpoint("http://user:hunter2,x@localhost");
+        let printed = format!("{:?}", builder.token("hunter2"));
+        assert!(!printed.contains("hunter2"), "{printed}");
     }
 
     /// Regression test: the client sent its access token to the default endpoints first.

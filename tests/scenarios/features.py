@@ -278,6 +278,29 @@ def token_needs_a_scheme_or_loopback(cluster):
         cluster.start_program([endpoint], **variables).run("close")
 
 
+def mistake_prints_no_secret(cluster):
+    """An error in the configuration does not repeat a password, an access token or a key."""
+    files = _create_certificates(cluster.directory / "tls")
+    secret = "hunter2"
+    address = cluster.leader()["api"].removeprefix("http://")
+    one_line = cluster.directory / "one-line.key"
+    one_line.write_text(f"-----BEGIN PRIVATE KEY----- {secret} -----END PRIVATE KEY-----\n")
+    for endpoint, variables in (
+        (f"http://user:{secret}@{address}", {}),
+        (f"http://user:{secret}@{address}", files),
+        (f"http://user:{secret},more@{address}", {}),
+        (f"user:{secret}@{address}", {"LOCKRING_TOKEN": "token"}),
+        (f"http://{address}/?token={secret}", {}),
+        (address, {"LOCKRING_TOKEN": f"{secret}\n{secret}"}),
+        (address, {"LOCKRING_TOKEN_FILE": secret}),
+        (address, {**files, "LOCKRING_KEY": one_line.read_text()}),
+        (address, {**files, "LOCKRING_KEY": one_line}),
+    ):
+        assert cluster.start_program([endpoint], **variables).process.wait(SOON) != 0
+        for text in (secret, str(list(secret.encode()))[1:-1]):
+            assert text not in cluster.warnings(), (endpoint, variables)
+
+
 def owner_is_host_and_process(cluster):
     """By default, others see which process has a lock."""
     program = cluster.start_program()

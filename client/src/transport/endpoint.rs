@@ -32,6 +32,15 @@ pub struct Endpoint {
     tls: Option<Tls>,
 }
 
+/// Fails if `text` has a part in which URLs carry secrets. Must precede all errors that quote it.
+pub(crate) fn reject_secrets(text: &str) -> Result<(), Error> {
+    if text.contains(['@', '?', '#']) {
+        let why = "must not contain credentials, a query or a fragment (@, ? or #)";
+        return Err(Error::invalid("endpoint", why));
+    }
+    Ok(())
+}
+
 fn invalid(text: &str, why: &str) -> Error {
     Error::invalid("endpoint", format_args!("`{text}` {why}"))
 }
@@ -55,6 +64,7 @@ impl Endpoint {
     /// `http` with `tls`. The last check prevents a client that is configured for TLS from sending
     /// unencrypted requests.
     pub fn parse_with(text: &str, tls: Option<&Tls>) -> Result<Self, Error> {
+        reject_secrets(text)?;
         let (scheme, rest) = match text.split_once("://") {
             Some((scheme, rest)) => (scheme, rest),
             None => (if tls.is_some() { "https" } else { "http" }, text),
@@ -71,7 +81,7 @@ impl Endpoint {
 
         let rest = rest.trim_end_matches('/');
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        if !path.bytes().all(|b| b.is_ascii_graphic()) || path.contains(['?', '#']) {
+        if !path.bytes().all(|b| b.is_ascii_graphic()) {
             return Err(invalid(text, "has an invalid path"));
         }
         if path.ends_with("/v1") {
@@ -176,7 +186,6 @@ mod tests {
             "http://a:70000",
             "ftp://a:1",
             "http://a b:1",
-            "http://user@a:1",
             "http://[::1:7420",
             "http://::1:7420",
             "https://a:1",

@@ -153,7 +153,13 @@ mod enabled {
         };
         let ca = read_pem("CA certificate", ca)?;
         let cert = read_pem("client certificate", cert)?;
-        let key = read_pem("client key", key)?;
+        // Omit the path, which by mistake may be the key itself.
+        let key = match key {
+            Some(Pem::File(path)) => Some(std::fs::read(path).map_err(|error| {
+                Error::invalid("client key", format!("file cannot be read: {error}"))
+            })?),
+            _ => read_pem("client key", key)?,
+        };
         Ok([ca, cert, key])
     }
 
@@ -234,11 +240,12 @@ mod enabled {
                 None => builder.with_no_client_auth(),
                 Some((certificate, key)) => {
                     let what = "client certificate and key";
+                    // The parser's errors quote the text, and both files can contain the key.
                     let chain = CertificateDer::pem_slice_iter(certificate)
                         .collect::<Result<Vec<_>, _>>()
-                        .map_err(|error| invalid(what, &error))?;
+                        .map_err(|_| invalid(what, &"the certificate is not in PEM format"))?;
                     let key = PrivateKeyDer::from_pem_slice(key)
-                        .map_err(|error| invalid(what, &error))?;
+                        .map_err(|_| invalid(what, &"no private key in PEM format found"))?;
                     builder
                         .with_client_auth_cert(chain, key)
                         .map_err(|error| invalid(what, &error))?

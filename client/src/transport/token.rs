@@ -31,7 +31,8 @@ impl Token {
     /// Fails if the token file cannot be read, or if the token is empty or not visible ASCII.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if let Some(path) = &self.file {
-            let unreadable = |error| format!("cannot be read from {}: {error}", path.display());
+            // Omit the path, which by mistake may be the token itself.
+            let unreadable = |error| format!("cannot be read from its file: {error}");
             // The contents are not needed here. `get` ignores read errors, so this read exists only
             // to report why the file is unreadable.
             std::fs::read(path)

@@ -6,6 +6,7 @@ import { resolve } from "node:path";
 import { createSecureContext, type SecureContext } from "node:tls";
 
 import type { ClientOptions } from "./options.js";
+import { readSecret } from "./secrets.js";
 
 /** Returns the TLS context to use for a new connection. */
 export type Certificates = () => SecureContext;
@@ -25,7 +26,7 @@ function followFiles(ca: ClientOptions["ca"], certFile: string, keyFile: string)
   let last: { cert: string; key: string; context: SecureContext };
   const load = (): void => {
     const cert = fs.readFileSync(certFile, "utf8");
-    const key = fs.readFileSync(keyFile, "utf8");
+    const key = readSecret("the file in LOCKRING_KEY", keyFile);
     if (cert === last?.cert && key === last.key) return;
 
     // Check the pair explicitly: `createSecureContext` accepts an empty file, and a key whose

@@ -11,6 +11,7 @@
 
 import { randomBytes } from "node:crypto";
 import fs from "node:fs";
+import { inspect } from "node:util";
 
 import type { Certificates } from "./certificates.js";
 import { keepAlive } from "./clock.js";
@@ -18,6 +19,7 @@ import { Timeout } from "./connector.js";
 import { ClusterChangedError, RefusedError, UnavailableError } from "./errors.js";
 import { Limiter } from "./limiter.js";
 import { ATTEMPT_MS, CANNOT_SERVE, Node, type Request, type RawResponse } from "./node.js";
+import { rejectSecrets } from "./secrets.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "./timers.js";
 import { sleep, type Signals, throwIfAborted } from "./waiting.js";
 
@@ -142,10 +144,20 @@ export class Cluster {
     readonly warn?: (message: string) => void,
   ) {
     if (endpoints.length === 0) throw new TypeError("at least one endpoint is required");
+    rejectSecrets(endpoints.join());
     this.nodes = endpoints.map((endpoint) => new Node(endpoint.trim(), certificates));
     this.preferred = this.nodes[0];
     this.#token = token;
     for (const node of this.nodes) node.connector.lookUp();
+  }
+
+  /** Omits the connections, whose requests contain the access token. */
+  toJSON(): object {
+    return { endpoints: this.nodes.map(({ url }) => url) };
+  }
+
+  [inspect.custom](): object {
+    return this.toJSON();
   }
 
   /** The cluster ID, or an empty string until the first response has arrived. */

@@ -3,6 +3,7 @@
 import fs from "node:fs";
 
 import type { ClientOptions } from "./options.js";
+import { rejectSecrets } from "./secrets.js";
 
 /** The endpoints of the local cluster that `lockring dev` starts. */
 export const DEFAULT_ENDPOINTS =
@@ -28,6 +29,7 @@ export function readEnvironment(): { endpoints: string[]; options: ClientOptions
     );
   };
   const list = read("LOCKRING_ENDPOINTS") ?? DEFAULT_ENDPOINTS;
+  rejectSecrets(list);
   const endpoints = list.split(/[,\s]/).filter(Boolean).map(withScheme);
   return { endpoints, options: { token, tokenFile, ca, certFile, keyFile } };
 }

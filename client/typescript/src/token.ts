@@ -1,7 +1,8 @@
 /** Provides the client's access token, either as a fixed string or from a file. */
 
-import fs from "node:fs";
 import { resolve } from "node:path";
+
+import { readSecret } from "./secrets.js";
 
 /**
  * Returns a function that provides the current access token, if any. A token file is read again on
@@ -16,10 +17,10 @@ export function tokenSource(token?: string, file?: string): () => string | undef
 
   // Resolve the path now, because the application may change its working directory later.
   const path = resolve(file);
-  let last = parse(fs.readFileSync(path, "utf8"));
+  let last = parse(readSecret("the access token file", path));
   return () => {
     try {
-      last = parse(fs.readFileSync(path, "utf8"));
+      last = parse(readSecret("the access token file", path));
     } catch {
       // The file can be missing or empty while it is being replaced. Keep using the last token.
     }

@@ -6,6 +6,7 @@ import fs from "node:fs";
 import http from "node:http";
 import net from "node:net";
 import { text } from "node:stream/consumers";
+import { inspect } from "node:util";
 import { after, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -347,4 +348,15 @@ describe("rings", { concurrency: true }, () => {
     const [[message], [code]] = await events;
     assert.deepEqual([`${message}`, code], ["go away", 1006]);
   });
+});
+
+it("prints no access token with an object", async () => {
+  const own = new Client(endpoints, { ...quiet, token: "hunter2" });
+  const ring = await own.followRing("printed");
+  const objects = [own, ring, await ring.join("m", { ttlMs: 1_000 }), await own.lock("printed")];
+  // The token is only reachable while a renewal is in flight.
+  for (const endsAt = Date.now() + 1_000; Date.now() < endsAt; await sleep(0)) {
+    assert.ok(!inspect(objects, { depth: Infinity, showHidden: true }).includes("hunter2"));
+  }
+  await own.close();
 });

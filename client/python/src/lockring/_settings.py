@@ -4,7 +4,8 @@ import ipaddress
 import os
 import re
 import ssl
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Optional, Union
 from urllib.parse import urlsplit
@@ -27,7 +28,8 @@ class Tls:
         self._cafile = Path(cafile).absolute() if cafile else None
         self._certfile = None if certfile is None else Path(certfile).absolute()
         self._keyfile = None if keyfile is None else Path(keyfile).absolute()
-        self._loaded = self._version()
+        with _hide_path("certfile or keyfile"):
+            self._loaded = self._version()
         self._context = self._load(password=None)
 
     def context(self) -> ssl.SSLContext:
@@ -72,6 +74,7 @@ class Settings:
         timeout: float,
     ) -> None:
         urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        _reject_secrets(urls)
         self.urls = [_checked_url(url.strip().rstrip("/")) for url in urls]
         if not self.urls:
             raise ValueError("at least one endpoint is required")
@@ -92,7 +95,8 @@ class Settings:
         self._token_file = None if token_file is None else Path(token_file).absolute()
         if token is not None:
             self._set_token(token)
-        self._read_token()
+        with _hide_path("token_file"):
+            self._read_token()
 
     def refresh_token(self) -> None:
         """Rereads the token file. If the file is missing or invalid, keeps the previous token."""
@@ -127,6 +131,7 @@ def read_environment() -> dict[str, Any]:
     has_tls = bool(cafile or certfile)
     scheme = "https://" if has_tls else "http://"
     urls = (read("LOCKRING_ENDPOINTS") or DEFAULT_ENDPOINTS).replace(",", " ").split()
+    _reject_secrets(urls)
     has_token = bool(read("LOCKRING_TOKEN") or read("LOCKRING_TOKEN_FILE"))
     for url in urls:
         if has_tls and url.startswith("http://"):
@@ -149,6 +154,23 @@ def read_environment() -> dict[str, Any]:
     }
 
 
+def _reject_secrets(urls: list[str]) -> None:
+    """Must precede all errors that quote an endpoint. A password can contain a comma."""
+    if any(re.search("[@?#]", url) for url in urls):
+        raise ValueError("endpoint must not contain credentials, a query or a fragment (@, ? or #)")
+
+
+@contextmanager
+def _hide_path(setting: str) -> Iterator[None]:
+    """Removes the path from an `OSError`. By mistake, the setting may be the secret itself."""
+    try:
+        yield
+    except OSError as error:
+        if error.filename is not None:
+            error.filename = f"<{setting}>"
+        raise
+
+
 def _is_loopback(url: str) -> bool:
     host = urlsplit(url).hostname or ""
     try:
@@ -168,7 +190,7 @@ def _read_ca(file: File) -> str:
 
 def _checked_url(url: str) -> str:
     parts = urlsplit(url)
-    is_plain = re.fullmatch("[!-~]+", url) and not re.search("[@?#]", url)
+    is_plain = re.fullmatch("[!-~]+", url)
     if parts.scheme not in ("http", "https") or not parts.hostname or not is_plain:
         raise ValueError(f"endpoint must be http[s]://HOST[:PORT][/PATH], got {url!r}")
     if parts.port == 0:  # Reading `port` also raises `ValueError` for other invalid ports.

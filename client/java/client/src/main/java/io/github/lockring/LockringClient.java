@@ -360,6 +360,12 @@ public final class LockringClient implements AutoCloseable {
 
     /** Creates the client. Connections are opened when they are first needed. */
     public LockringClient build() {
+      // Check the whole list first: other errors quote an endpoint, and a password can contain a
+      // comma.
+      if (endpoints.matches("(?s).*[@?#].*")) {
+        throw new IllegalArgumentException(
+            "endpoint must not contain credentials, a query or a fragment (@, ? or #)");
+      }
       var context = tls == null ? defaultTls() : tls;
       var nodes =
           Stream.of(endpoints.split(","))

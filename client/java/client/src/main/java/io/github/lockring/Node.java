@@ -23,7 +23,7 @@ final class Node {
 
   Node(String endpoint, Supplier<SSLContext> tls) {
     url = endpoint.replaceFirst("/+$", "");
-    if (!url.matches("https?://[^?#@\\s]+") || URI.create(url).getHost() == null) {
+    if (!url.matches("https?://\\S+") || URI.create(url).getHost() == null) {
       throw new IllegalArgumentException(
           "endpoint must be http[s]://HOST[:PORT][/PATH], with no underscore in HOST, got \"%s\""
               .formatted(endpoint));

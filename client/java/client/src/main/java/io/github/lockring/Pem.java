@@ -76,7 +76,7 @@ record Pem(Path ca, Path certificate, Path key) {
 
     private void load() throws IOException, GeneralSecurityException {
       byte[] newCertificate = Files.readAllBytes(certificate);
-      String newKey = Files.readString(key);
+      String newKey = Token.readSecret("the file in LOCKRING_KEY", key);
       if (Arrays.equals(newCertificate, lastCertificate) && newKey.equals(lastKey)) {
         return;
       }

@@ -20,9 +20,18 @@ final class Token {
 
   static Token inFile(Path file) {
     try {
-      return new Token(file, Files.readString(file));
+      return new Token(file, readSecret("the access token file", file));
     } catch (IOException e) {
-      throw new IllegalArgumentException("cannot read the access token file " + file, e);
+      throw new IllegalArgumentException(e.getMessage(), e);
+    }
+  }
+
+  /** Reads a file. An error omits the path, which by mistake may be the secret itself. */
+  static String readSecret(String what, Path file) throws IOException {
+    try {
+      return Files.readString(file);
+    } catch (IOException e) {
+      throw new IOException("cannot read " + what + ": " + e.getClass().getSimpleName());
     }
   }
 

@@ -33,7 +33,7 @@ class ErrorsTest {
         "no underscore", () -> LockringClient.builder().endpoints("http://node_1").build());
     assertRejects("visible ASCII", () -> LockringClient.builder().token("a\nb"));
     assertRejects("/absent", () -> LockringClient.builder().caFile(Path.of("/absent")));
-    assertRejects("file /absent", () -> LockringClient.builder().tokenFile(Path.of("/absent")));
+    assertRejects("token file", () -> LockringClient.builder().tokenFile(Path.of("/absent")));
     assertRejects(
         "LOCKRING_KEY", () -> LockringClient.builder().env(Map.of("LOCKRING_CERT", "file")));
   }
