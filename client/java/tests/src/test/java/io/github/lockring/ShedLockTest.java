@@ -12,7 +12,6 @@ import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.Semaphore;
 import net.javacrumbs.shedlock.core.DefaultLockingTaskExecutor;
 import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.LockProvider;
@@ -28,9 +27,8 @@ class ShedLockTest {
   private final LockProvider provider = new LockringLockProvider(client, "jobs/");
   private final List<Long> reports = new ArrayList<>();
 
-  void nightlyReport() throws InterruptedException {
-    Lease lease = LockringLockProvider.currentLease();
-    lease.interruptOnLoss(() -> writeReport(lease.fence()));
+  void nightlyReport() {
+    writeReport(LockringLockProvider.currentLease().fence());
   }
 
   @Test
@@ -57,16 +55,17 @@ class ShedLockTest {
   }
 
   @Test
-  void lockEndsAfterLockAtMostFor() throws Exception {
+  void jobContinuesWithoutItsLockAfterLockAtMostFor() throws Exception {
     var lock = provider.lock(job("slow", Duration.ofSeconds(2))).orElseThrow();
     try (var next = client.lock("jobs/slow")) {
       assertFalse(LockringLockProvider.currentLease().isValid());
+      Thread.sleep(500); // An interrupt would end the wait above, or this one.
       lock.unlock();
     }
   }
 
   @Test
-  void jobThatIsCutOffLosesItsLockAfterTheTtl() throws Exception {
+  void jobThatIsCutOffIsInterrupted() throws Exception {
     var proxy = new Proxy(node.endpoint());
     // It is not closed, as in a process that dies.
     var cutOff =
@@ -75,12 +74,23 @@ class ShedLockTest {
     var lock = new LockringLockProvider(cutOff, "jobs/").lock(job).orElseThrow();
     var lease = LockringLockProvider.currentLease();
     proxy.cut();
-    assertThrows(
-        LockLostException.class, () -> lease.interruptOnLoss(() -> new Semaphore(0).acquire()));
+    assertThrows(InterruptedException.class, () -> Thread.sleep(60_000));
     try (var next = client.lock("jobs/cut")) {
       assertTrue(next.fence() > lease.fence());
       lock.unlock();
     }
+  }
+
+  @Test
+  void interruptEndsWithTheJobsThatHaveLostTheirLocks() throws Exception {
+    var outer = provider.lock(job("lost-outer", HOUR)).orElseThrow();
+    var inner = provider.lock(job("lost-inner", HOUR)).orElseThrow();
+    node.breakLock("jobs/lost-outer");
+    assertThrows(InterruptedException.class, () -> Thread.sleep(60_000));
+    inner.unlock();
+    assertTrue(Thread.currentThread().isInterrupted());
+    outer.unlock();
+    assertFalse(Thread.interrupted());
   }
 
   private void writeReport(long fence) {

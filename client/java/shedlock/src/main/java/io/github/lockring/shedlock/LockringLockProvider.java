@@ -23,19 +23,20 @@ import net.javacrumbs.shedlock.support.LockException;
  * <p>The client renews a job's lock until {@code lockAtMostFor} has elapsed, which can be up to 30
  * days. If the process dies, renewals stop, and the lock is released when the client's TTL expires.
  *
- * <p><b>The lock also expires if the process is paused or partitioned from the cluster, even though
- * the job is still running.</b> Use {@link #currentLease} to send a fencing token with the job's
- * writes, or to stop the job when its lock is lost.
+ * <p>The lock also expires if the process is paused or partitioned from the cluster. The provider
+ * then interrupts the job's thread, as it does after any loss before {@code lockAtMostFor} has
+ * elapsed. A job can write before it responds to the interrupt, so use {@link #currentLease} to
+ * send a fencing token with the job's writes.
  *
  * <p>Locks cannot be extended. Choose a long {@code lockAtMostFor} instead.
  */
 public final class LockringLockProvider implements LockProvider {
   /**
-   * The leases of the jobs on each thread, innermost first. Leases are tracked by thread rather
+   * The locks of the jobs on each thread, innermost first. Locks are tracked by thread rather
    * than by lock name, so that a job that has lost its lock cannot obtain the next run's fencing
    * token.
    */
-  private static final ThreadLocal<Deque<Lease>> LEASES =
+  private static final ThreadLocal<Deque<JobLock>> LOCKS =
       ThreadLocal.withInitial(ConcurrentLinkedDeque::new);
 
   private static final System.Logger LOGGER = System.getLogger("io.github.lockring.shedlock");
@@ -60,13 +61,13 @@ public final class LockringLockProvider implements LockProvider {
    * @throws IllegalStateException if the current thread is not running a job
    */
   public static Lease currentLease() {
-    var lease = LEASES.get().peek();
-    if (lease == null) {
+    var lock = LOCKS.get().peek();
+    if (lock == null) {
       throw new IllegalStateException(
           "this thread holds no ShedLock lock;"
               + " call this from a method annotated with @SchedulerLock");
     }
-    return lease;
+    return lock.lease;
   }
 
   @Override
@@ -84,18 +85,52 @@ public final class LockringLockProvider implements LockProvider {
 
   private static final class JobLock extends AbstractSimpleLock {
     private final Lease lease;
-    // Capture the locking thread's stack of leases, because doUnlock may run on another thread.
-    private final Deque<Lease> leasesOfThread = LEASES.get();
+    // Capture the locking thread and its stack of locks, because doUnlock may run on another one.
+    private final Thread thread = Thread.currentThread();
+    private final Deque<JobLock> locksOfThread = LOCKS.get();
+    private final long grantedAt = System.nanoTime();
+    private boolean mustStop;
+    private boolean hasInterrupted;
+    private boolean isUnlocked;
 
     JobLock(LockConfiguration job, Lease lease) {
       super(job);
       this.lease = lease;
-      leasesOfThread.push(lease);
+      locksOfThread.push(this);
+      lease.lost().thenAccept(this::onLoss);
+    }
+
+    /** ShedLock lets a job continue after {@code lockAtMostFor}, so that is no reason to stop. */
+    private synchronized void onLoss(String reason) {
+      // The client reports the maximum hold time slightly early, to allow for clock drift.
+      mustStop =
+          !reason.contains("maximum hold time")
+              && System.nanoTime() - grantedAt < lockConfiguration.getLockAtMostFor().toNanos();
+      interruptIfLost();
+    }
+
+    private synchronized void interruptIfLost() {
+      // An interrupt that is already pending came from elsewhere, and must not be cleared later.
+      if (mustStop && !isUnlocked && !thread.isInterrupted()) {
+        hasInterrupted = true;
+        thread.interrupt();
+      }
+    }
+
+    /** Keeps the interrupt from reaching the thread's next task. */
+    private synchronized void endInterrupts() {
+      isUnlocked = true;
+      if (hasInterrupted && thread == Thread.currentThread()) {
+        Thread.interrupted();
+      }
     }
 
     @Override
     protected void doUnlock() {
-      leasesOfThread.remove(lease);
+      locksOfThread.remove(this);
+      endInterrupts();
+      // A thread has only one interrupt flag, which an enclosing job may still need.
+      locksOfThread.forEach(JobLock::interruptIfLost);
       try (lease) {
         if (lockConfiguration.getLockAtLeastFor().toMillis() > 0) {
           lease.complete(lockConfiguration.getLockAtLeastFor());
