@@ -141,7 +141,7 @@ async fn cluster_and_cache_are_upgraded_from_the_previous_version_under_load() {
         assert_kept(&cluster, held.fence, &history).await;
     }
     restart_with(&mut cluster, 3, NEW).await;
-    let is_raised = async || (level(&cluster, 3).await == CURRENT.into()).then_some(());
+    let is_raised = async || (level(&cluster, 3).await == u64::from(CURRENT)).then_some(());
     wait_for("the new level", TIMEOUT, is_raised).await.unwrap();
 
     for cache in &mut caches {
