@@ -9,6 +9,7 @@ use bytes::Bytes;
 use lockring_core::{SLOTS, slot_of};
 use lockring_resp::{Args, Glob, integer};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use crate::reply::{INVALID_CURSOR, Refusal, Reply, SYNTAX};
 
@@ -25,6 +26,7 @@ pub(crate) enum Command {
     PSetEx,
     SetNx,
     Incr,
+    /// With a further argument, which clients cannot send, a missing key is not created.
     IncrBy,
     Decr,
     DecrBy,
@@ -42,7 +44,8 @@ pub(crate) enum Command {
     /// An internal command that stores the origin's response for a key. Clients cannot send it.
     ///
     /// The arguments after the key are the slot's epoch, the slot's change count and the TTL in
-    /// milliseconds, each as a big-endian `u64`, followed by the value if there is one.
+    /// milliseconds, each as a big-endian `u64`, followed by the value if there is one. A further
+    /// argument after the value means that the value must not be served after it has expired.
     Fill,
     /// Counts the keys of a slot.
     DbSize,
@@ -245,6 +248,8 @@ enum RemainingOperations {
         slots: Range<u16>,
         pattern: Option<usize>,
     },
+    /// At most one operation, with these parts of the request as its arguments.
+    Script(Option<Vec<Range<usize>>>),
 }
 
 impl Plan {
@@ -259,7 +264,7 @@ impl Plan {
             .iter()
             .find(|(name, ..)| given.eq_ignore_ascii_case(name.as_bytes()))
         else {
-            return Ok(None);
+            return Ok(Self::script(request));
         };
 
         let min = arity.unsigned_abs() as usize;
@@ -293,6 +298,37 @@ impl Plan {
             remaining,
             initial_reply,
         }))
+    }
+
+    /// Plans `EVAL script 1 key increment`, if the script is one of those with which django-redis
+    /// increments a counter. If the script failed, the library would silently fall back to `GET`
+    /// and `SET`, and lose increments.
+    fn script(request: Args<'_>) -> Option<Self> {
+        /// The start of the SHA-256 digest of each script, without whitespace.
+        const INCREMENT_EXISTING: u64 = 0x3599_d7d4_43c0_33a2;
+        const INCREMENT: u64 = 0xacac_c118_6fcd_0aa2;
+        const SCRIPT_BYTES_MAX: usize = 1_024;
+        let is_candidate = request.len() == 5
+            && request.get(0).eq_ignore_ascii_case(b"eval")
+            && request.get(1).len() <= SCRIPT_BYTES_MAX
+            && request.get(2) == b"1";
+        if !is_candidate {
+            return None;
+        }
+
+        let mut script = request.get(1).to_vec();
+        script.retain(|byte| !byte.is_ascii_whitespace());
+        let positions: &[usize] = match u64::from_be_bytes(*Sha256::digest(script).first_chunk()?) {
+            INCREMENT_EXISTING => &[3, 4, 2],
+            INCREMENT => &[3, 4],
+            _ => return None,
+        };
+        let ranges = positions.iter().map(|at| request.ranges[*at].clone());
+        Some(Self {
+            command: Command::IncrBy,
+            remaining: RemainingOperations::Script(Some(ranges.collect())),
+            initial_reply: None,
+        })
     }
 
     /// Plans a `SCAN`. The cursor is the next slot to visit. Each slot is visited as a whole, so no
@@ -355,7 +391,7 @@ impl Plan {
     }
 
     /// The next operation, if any. `request` must be the one that was parsed.
-    pub(crate) fn peek<'a>(&self, request: Args<'a>) -> Option<Operation<'a>> {
+    pub(crate) fn peek<'a>(&'a self, request: Args<'a>) -> Option<Operation<'a>> {
         let args_at = |positions: Range<usize>| {
             let ranges = request.ranges.get(positions)?;
             Some(Args { ranges, ..request })
@@ -368,6 +404,13 @@ impl Plan {
             RemainingOperations::Slots { slots, pattern } => {
                 let pattern = pattern.and_then(|position| args_at(position..position + 1));
                 (slots.clone().next()?, pattern.unwrap_or(MATCH_ALL))
+            }
+            RemainingOperations::Script(ranges) => {
+                let args = Args {
+                    ranges: ranges.as_ref()?,
+                    ..request
+                };
+                (slot_of(args.get(0)), args)
             }
         };
         Some(Operation {
@@ -382,14 +425,16 @@ impl Plan {
         match &self.remaining {
             RemainingOperations::Keys { next, .. } => *next == request.len(),
             RemainingOperations::Slots { slots, .. } => slots.is_empty(),
+            RemainingOperations::Script(ranges) => ranges.is_none(),
         }
     }
 
     /// Moves past the operation that [`Self::peek`] has returned.
-    pub(crate) const fn advance(&mut self) {
+    pub(crate) fn advance(&mut self) {
         match &mut self.remaining {
             RemainingOperations::Keys { next, width } => *next += *width,
             RemainingOperations::Slots { slots, .. } => slots.start += 1,
+            RemainingOperations::Script(ranges) => *ranges = None,
         }
     }
 }

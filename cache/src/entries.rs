@@ -51,6 +51,8 @@ pub(crate) struct Entry {
     key_length: u32,
     /// `false` for a negative entry, which records that the origin has no value for the key.
     pub(crate) has_value: bool,
+    /// Whether the value may be served after it has expired, if the origin fails.
+    pub(crate) may_be_stale: bool,
     /// The expiry time, in Unix milliseconds.
     pub(crate) expires_at: u64,
     /// The time of the last read or write, in microseconds since this node started. For a migrated
@@ -73,6 +75,7 @@ impl Entry {
             data: [key, value.unwrap_or_default()].concat().into(),
             key_length: u32::try_from(key.len()).expect("the store limits the length"),
             has_value: value.is_some(),
+            may_be_stale: true,
             expires_at,
             used_at_us: 0,
             uses: 0,

@@ -124,6 +124,7 @@
 // A module imports only from the modules that are listed before it.
 mod limits;
 mod buffer;
+mod freshness;
 mod input;
 mod semaphore;
 mod permits;

@@ -2,8 +2,8 @@
 //! server that the user provides.
 //!
 //! The request is `GET <origin>/<key>`, with a percent-encoded key. With status 200, the body is
-//! the value, and `Cache-Control` determines its TTL. Status 404 or 410 means that the key has no
-//! value, and this result is cached for a few seconds. After any other response, the client
+//! the value, and the headers determine its [`Freshness`]. Status 404 or 410 means that the key has
+//! no value, and this result is cached for a few seconds. After any other response, the client
 //! receives the key's expired value if the cache still has it, and an error otherwise.
 //!
 //! The node that received the client's request loads the value, and then sends the value to the
@@ -13,11 +13,11 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::uri::InvalidUri;
-use http::{HeaderMap, Request, StatusCode, Uri, header};
+use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
@@ -28,6 +28,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use crate::command::{Command, Operation, OwnedOperation};
+use crate::freshness::Freshness;
 use crate::store::SlotVersion;
 
 /// Timeout for loading one value, including the time that the request spends queued.
@@ -57,8 +58,7 @@ pub enum OriginUrlError {
 #[derive(Clone, Debug)]
 pub(crate) struct OriginResponse {
     pub(crate) value: Option<Bytes>,
-    /// How long the response may be cached, in milliseconds.
-    pub(crate) ttl_ms: u64,
+    pub(crate) freshness: Freshness,
 }
 
 /// The key for request coalescing: concurrent misses with the same `LoadKey` share one origin
@@ -118,6 +118,15 @@ impl Drop for LoadWaiter<'_> {
 impl Origin {
     /// Parses a URL such as `http://host:port/path`.
     pub(crate) fn parse(url: &str) -> Result<Self, OriginUrlError> {
+        // This check comes first, because the other errors quote the URL.
+        let authority = url
+            .split('/')
+            .nth(2)
+            .filter(|_| url.contains("://"))
+            .unwrap_or(url);
+        if authority.contains('@') || url.contains(['?', '#']) {
+            return Err(OriginUrlError::UnsupportedComponent);
+        }
         let uri = url
             .parse::<Uri>()
             .map_err(|source| OriginUrlError::Syntax {
@@ -134,12 +143,6 @@ impl Origin {
             return Err(OriginUrlError::NoHost {
                 url: url.to_owned(),
             });
-        }
-        let has_user = uri
-            .authority()
-            .is_some_and(|authority| authority.as_str().contains('@'));
-        if has_user || url.contains(['?', '#']) {
-            return Err(OriginUrlError::UnsupportedComponent);
         }
 
         let port = uri.port_u16().unwrap_or(80);
@@ -181,7 +184,7 @@ impl Origin {
         if is_path_traversal(key) {
             return Ok(OriginResponse {
                 value: None,
-                ttl_ms: 0,
+                freshness: Freshness::lasting(0),
             });
         }
 
@@ -210,14 +213,15 @@ impl Origin {
             .map_err(|error| error_chain(&*error))?
             .to_bytes();
 
+        let freshness = Freshness::of(&head.headers, SystemTime::now());
         match head.status {
             StatusCode::OK => Ok(OriginResponse {
                 value: Some(value),
-                ttl_ms: cache_ttl_ms(&head.headers),
+                freshness,
             }),
             StatusCode::NOT_FOUND | StatusCode::GONE => Ok(OriginResponse {
                 value: None,
-                ttl_ms: NEGATIVE_TTL_MS,
+                freshness: Freshness::lasting(freshness.ttl_ms.min(NEGATIVE_TTL_MS)),
             }),
             other => Err(format!("status {other}")),
         }
@@ -230,10 +234,11 @@ pub(crate) fn fill_operation(
     version: SlotVersion,
     response: &OriginResponse,
 ) -> OwnedOperation {
-    let numbers = [version.epoch, version.changes, response.ttl_ms].map(u64::to_be_bytes);
+    let numbers = [version.epoch, version.changes, response.freshness.ttl_ms].map(u64::to_be_bytes);
     let args = std::iter::once(get.args.get(0))
         .chain(numbers.iter().map(|number| &number[..]))
-        .chain(response.value.as_deref());
+        .chain(response.value.as_deref())
+        .chain(response.freshness.must_revalidate.then_some(&[][..]));
     OwnedOperation::new(Command::Fill, get.slot, None, args)
 }
 
@@ -243,30 +248,6 @@ fn error_chain(error: &(dyn Error + 'static)) -> String {
         .map(ToString::to_string)
         .collect();
     causes.join(": ")
-}
-
-/// How long a response may be cached, in milliseconds. This is the shortest lifetime that any
-/// `Cache-Control` directive allows, or `u64::MAX` if no directive limits it.
-fn cache_ttl_ms(headers: &HeaderMap) -> u64 {
-    headers
-        .get_all(header::CACHE_CONTROL)
-        .iter()
-        .filter_map(|line| line.to_str().ok())
-        .flat_map(|line| line.split(','))
-        .filter_map(directive_seconds)
-        .min()
-        .map_or(u64::MAX, |seconds| seconds.saturating_mul(1000))
-}
-
-/// The lifetime in seconds that a `Cache-Control` directive allows, if the directive limits it.
-fn directive_seconds(directive: &str) -> Option<u64> {
-    let directive = directive.trim().to_ascii_lowercase();
-    if matches!(directive.as_str(), "no-store" | "no-cache") {
-        return Some(0);
-    }
-    let seconds = directive.strip_prefix("max-age=")?.trim_matches('"');
-    // If `max-age` is malformed, the response is not cached.
-    Some(seconds.parse().unwrap_or(0))
 }
 
 /// Whether a key could escape the origin's base path (path traversal).
@@ -307,14 +288,13 @@ fn encode_key(key: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
-    use http::HeaderValue;
     use lockring_core::limits::NUMBERS_PER_SECOND;
     use tokio::net::TcpListener;
     use tokio::time::timeout;
 
     use super::*;
     use crate::reply::Reply;
-    use crate::store::Store;
+    use crate::store::{Absence, Store};
     use crate::values::run;
 
     /// Simulates a load under `epoch`, and runs `meanwhile` between the miss and the fill. Returns
@@ -323,7 +303,7 @@ mod tests {
         let get = OwnedOperation::new(Command::Get, 5, None, [&b"k"[..]].into_iter());
         let response = OriginResponse {
             value: Some("v".into()),
-            ttl_ms: u64::MAX,
+            freshness: Freshness::lasting(u64::MAX),
         };
         store.set_epoch(5, u64::MAX, epoch);
         let fill = fill_operation(get.borrow(), store.version(5), &response);
@@ -357,6 +337,25 @@ mod tests {
         assert!(!is_stored(&mut store, 8, |store| store.set_epoch(5, 8, 9)));
     }
 
+    #[test]
+    fn expired_value_is_a_fallback_unless_it_must_be_revalidated() {
+        for must_revalidate in [false, true] {
+            let mut store = Store::new(1 << 20, 60_000);
+            let get = OwnedOperation::new(Command::Get, 5, None, [&b"k"[..]].into_iter());
+            let response = OriginResponse {
+                value: Some("v".into()),
+                freshness: Freshness {
+                    ttl_ms: 0,
+                    must_revalidate,
+                },
+            };
+            let fill = fill_operation(get.borrow(), store.version(5), &response);
+            run(&mut store, fill.borrow());
+            let has_fallback = matches!(store.absence(5, b"k"), Absence::Unknown(Some(_)));
+            assert_eq!(has_fallback, !must_revalidate);
+        }
+    }
+
     #[tokio::test]
     async fn url_is_parsed() {
         let origin = Origin::parse("http://127.0.0.1:9000/values/").unwrap();
@@ -367,8 +366,11 @@ mod tests {
             "http://127.0.0.1/values?source=users",
             "http://127.0.0.1/values#users",
             "http://user:password@127.0.0.1/values",
+            "https://user:password@127.0.0.1/values",
+            "user:password@127.0.0.1",
         ] {
-            assert!(Origin::parse(rejected).is_err(), "{rejected}");
+            let error = Origin::parse(rejected).unwrap_err().to_string();
+            assert!(!error.contains("password"), "{error}");
         }
     }
 
@@ -421,32 +423,5 @@ mod tests {
     #[test]
     fn key_is_encoded() {
         assert_eq!(encode_key(b"a/b c\xff."), "a%2Fb%20c%FF%2E");
-    }
-
-    #[test]
-    fn cache_control_sets_the_lifetime() {
-        let mut headers = HeaderMap::new();
-        // The header lines accumulate, and the shortest lifetime applies.
-        for (line, expected) in [
-            ("public", u64::MAX),
-            ("public, Max-Age=60", 60_000),
-            ("max-age=600", 60_000),
-            ("max-age=\"30\"", 30_000),
-            ("max-age=-1", 0),
-        ] {
-            headers.append(header::CACHE_CONTROL, HeaderValue::from_static(line));
-            assert_eq!(cache_ttl_ms(&headers), expected, "{line}");
-        }
-
-        // Each header line replaces the previous one. The last line is the default in Ruby on
-        // Rails.
-        for line in [
-            "no-store",
-            "No-Cache, max-age=60",
-            "max-age=0, private, must-revalidate",
-        ] {
-            headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(line));
-            assert_eq!(cache_ttl_ms(&headers), 0, "{line}");
-        }
     }
 }

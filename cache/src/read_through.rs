@@ -76,7 +76,7 @@ async fn load(
     // the value is stored, so that misses in the meantime reuse its result.
     if is_first {
         if let (Ok(response), Some(version)) = (&loaded, miss.version)
-            && response.ttl_ms > 0
+            && response.freshness.ttl_ms > 0
         {
             send_fill(node, get, version, response).await;
         }

@@ -25,6 +25,7 @@ use lockring_core::SLOTS;
 use serde::{Deserialize, Serialize};
 
 use crate::entries::{Entries, Entry, OVERHEAD_BYTES, Rank};
+use crate::freshness::Freshness;
 use crate::limits::{ENTRY_BYTES_MAX, KEY_BYTES_MAX};
 
 /// The expiry time of a value without a TTL.
@@ -97,6 +98,14 @@ pub(crate) struct Store {
     pub(crate) stats: Stats,
 }
 
+/// Where an entry comes from.
+#[derive(Clone, Copy)]
+enum Source {
+    Client,
+    Origin(Freshness),
+    Migration(Rank),
+}
+
 impl Store {
     /// Creates an empty store with a memory limit of about `bytes_max` bytes.
     pub(crate) fn new(bytes_max: u64, expired_retention_ms: u64) -> Self {
@@ -159,7 +168,9 @@ impl Store {
     /// What is known about a key that [`Self::get`] has not found.
     pub(crate) fn absence(&self, slot: u16, key: &[u8]) -> Absence {
         match self.entries.get(slot, key) {
-            Some(entry) if entry.has_value => Absence::Unknown(Some(entry.value())),
+            Some(entry) if entry.has_value => {
+                Absence::Unknown(entry.may_be_stale.then(|| entry.value()))
+            }
             Some(entry) if self.unix_ms < entry.expires_at => Absence::Known,
             _ => Absence::Unknown(None),
         }
@@ -196,7 +207,7 @@ impl Store {
         expires_at: u64,
     ) -> Result<(), String> {
         self.record_change(slot);
-        self.insert(slot, key, Some(value), expires_at, None)
+        self.insert(slot, key, Some(value), expires_at, Source::Client)
             .inspect_err(|_| drop(self.entries.remove(slot, key)))
     }
 
@@ -211,7 +222,7 @@ impl Store {
     ) {
         // The value can be too large if this node has a lower memory limit than the sender. In that
         // case, it is dropped.
-        let _ = self.insert(slot, key, Some(value), expires_at, Some(rank));
+        let _ = self.insert(slot, key, Some(value), expires_at, Source::Migration(rank));
         self.record_change(slot);
     }
 
@@ -230,24 +241,25 @@ impl Store {
         slot: u16,
         key: &[u8],
         value: Option<&[u8]>,
-        expires_at: u64,
+        freshness: Freshness,
         version: SlotVersion,
     ) {
         if self.version(slot) == version {
+            let expires_at = self.unix_ms.saturating_add(freshness.ttl_ms);
             // A value that is too large is not cached, so every read loads it from the origin.
-            let _ = self.insert(slot, key, value, expires_at, None);
+            let _ = self.insert(slot, key, value, expires_at, Source::Origin(freshness));
         }
     }
 
     /// Checks the size limits, inserts an entry, and evicts entries if necessary. A migrated entry
-    /// keeps its `rank`. If `rank` is `None`, the insert is recorded as an access.
+    /// keeps its rank. Any other insert is recorded as an access.
     fn insert(
         &mut self,
         slot: u16,
         key: &[u8],
         value: Option<&[u8]>,
         expires_at: u64,
-        rank: Option<Rank>,
+        source: Source,
     ) -> Result<(), String> {
         if key.len() > KEY_BYTES_MAX {
             let length = key.len();
@@ -268,7 +280,13 @@ impl Store {
         let entry = self
             .entries
             .insert(slot, Entry::new(key, value, expires_at));
-        if let Some(rank) = rank {
+        entry.may_be_stale = match source {
+            Source::Client => true,
+            Source::Origin(freshness) => !freshness.must_revalidate,
+            // A migration does not say whether the origin has allowed it.
+            Source::Migration(_) => false,
+        };
+        if let Source::Migration(rank) = source {
             entry.set_rank(rank, self.access_clock_us);
         } else {
             self.access_clock_us += 1;

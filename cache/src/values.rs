@@ -4,6 +4,7 @@ use bytes::Bytes;
 use lockring_resp::{Args, Glob, integer};
 
 use crate::command::{Command, Operation};
+use crate::freshness::Freshness;
 use crate::reply::{NOT_AN_INTEGER, Refusal, Reply, SYNTAX};
 use crate::store::{NEVER, SlotVersion, Store};
 
@@ -89,6 +90,7 @@ impl Runner<'_> {
             Command::StrLen => Reply::count(self.get().map_or(0, |value| value.len())),
             Command::Incr => self.add(1)?,
             Command::Decr => self.add(-1)?,
+            Command::IncrBy if args.len() > 1 && self.expires_at().is_none() => Reply::Null,
             Command::IncrBy => self.add(integer(args.get(0)).ok_or(NOT_AN_INTEGER)?)?,
             Command::DecrBy => {
                 let by = integer(args.get(0)).ok_or(NOT_AN_INTEGER)?.checked_neg();
@@ -270,9 +272,7 @@ impl Runner<'_> {
 
     /// Stores a response from the origin, unless the slot has changed since the cache miss.
     ///
-    /// The arguments are the slot's epoch and change count at the time of the miss, the TTL in
-    /// milliseconds, and the value, if the origin has one. The three numbers are big-endian
-    /// `u64`s. Returns `None` if the arguments are malformed.
+    /// See [`Command::Fill`] for the arguments. Returns `None` if they are malformed.
     fn store_origin_response(&mut self, args: Args<'_>) -> Option<Reply> {
         let mut args = args.iter();
         let mut next_u64 = || Some(u64::from_be_bytes(args.next()?.try_into().ok()?));
@@ -282,9 +282,12 @@ impl Runner<'_> {
         };
         let ttl_ms = next_u64()?;
         let value = args.next();
-        let expires_at = self.store.unix_ms().saturating_add(ttl_ms);
+        let freshness = Freshness {
+            ttl_ms,
+            must_revalidate: args.next().is_some(),
+        };
         self.store
-            .fill(self.slot, self.key, value, expires_at, version);
+            .fill(self.slot, self.key, value, freshness, version);
         Some(Reply::OK)
     }
 }

@@ -5,6 +5,8 @@ Argument: the addresses of all cache nodes, separated by commas.
 
 import asyncio
 import sys
+import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 import django
 import redis
@@ -116,6 +118,17 @@ def django_redis(one, other):
     assert other.persist("other") and one.ttl("other") is None
     assert other.delete_pattern("number:*") == 100
     assert one.get("number:1") is None and one.get("other") == 1
+
+    def count(cache):
+        for _ in range(200):
+            cache.incr("other", 2)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(count, [one, other] * 2))
+    assert one.get("other") == 1601 and one.ttl("other") is None
+    with unittest.TestCase().assertRaises(ValueError):
+        one.incr("missing")
+    assert one.incr("missing", 3, ignore_key_check=True) == 3 and other.decr("missing") == 2
 
 
 def flask_caching():
