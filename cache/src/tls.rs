@@ -43,6 +43,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub struct Tls {
     files: PemFiles,
     configs: Arc<Mutex<TlsConfigs>>,
+    /// The name for which the certificates of all nodes are valid, instead of their addresses.
+    shared_name: Option<String>,
 }
 
 /// The reason why the TLS settings are invalid. The message already includes the source error's
@@ -105,7 +107,26 @@ impl Tls {
             ca: ca.to_owned(),
         };
         let configs = Arc::new(Mutex::new(TlsConfigs::read(&files)?));
-        Ok(Self { files, configs })
+        Ok(Self {
+            files,
+            configs,
+            shared_name: None,
+        })
+    }
+
+    /// Verifies the certificates of all nodes against one host name, if `name` is set. This is for
+    /// nodes whose addresses are not known when their certificate is issued.
+    #[must_use]
+    pub fn with_shared_name(self, name: Option<String>) -> Self {
+        Self {
+            shared_name: name,
+            ..self
+        }
+    }
+
+    /// Returns what the certificate of the node at `address` must be valid for.
+    fn name_of<'a>(&'a self, address: &'a str) -> &'a str {
+        self.shared_name.as_deref().unwrap_or(address)
     }
 
     /// Checks that the certificate is valid for this node's announced address. Returns a future
@@ -114,6 +135,7 @@ impl Tls {
         self,
         address: String,
     ) -> Result<impl Future<Output = ()>, TlsConfigError> {
+        let address = self.name_of(&address).to_owned();
         self.configs.lock().verify_certificate_for(&address)?;
         Ok(async move {
             // Reload only regular files, because a pipe can be read only once.
@@ -284,7 +306,7 @@ pub(crate) async fn connect(tls: Option<&Tls>, address: &str) -> io::Result<Stre
     };
 
     let connector = TlsConnector::from(tls.configs.lock().client.clone());
-    let name = server_name(address).map_err(io::Error::other)?;
+    let name = server_name(tls.name_of(address)).map_err(io::Error::other)?;
     let stream = connector.connect(name, stream).await?;
     Ok(Box::new(stream))
 }

@@ -61,8 +61,7 @@ redis:
 
 cache:
   # Number of cache nodes. Clients connect to NAME-cache:6379 with the password that is stored as
-  # `cache-password` in the Secret NAME. Cache nodes do not use TLS with their clients or with each
-  # other.
+  # `cache-password` in the Secret NAME.
   #
   # To rotate the password, scale deploy/NAME-cache to 0, wait until its pods are gone, update the
   # Secret, and scale the Deployment up again. This empties the cache. Do not use a rolling restart:
@@ -70,6 +69,9 @@ cache:
   #
   # Rotating the access token `cache` interrupts the cache until all pods have the new token.
   nodes: 0
+  # Whether the cache accepts only TLS, with a certificate from the same CA as that of the nodes.
+  # Without TLS, clients send the password unencrypted. Set `nodes` to 0 before you change this.
+  tls: true
   memory: 256MiB
   # A terminating pod migrates its keys to the other pods. Keys that it has not migrated by the end
   # of the grace period are lost. At 1 Gbit/s, allow 10 seconds per GiB of `memory`, plus 30

@@ -103,6 +103,11 @@ pub(super) struct Cache {
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_CA")]
     #[arg(requires = "tls_certificate")]
     tls_ca: Option<PathBuf>,
+    /// Host name for which the certificates of all cache nodes are valid [default: each node's
+    /// announced host]
+    #[arg(long, value_name = "NAME", env = "LOCKRING_CACHE_TLS_NAME")]
+    #[arg(requires = "tls_certificate")]
+    tls_name: Option<String>,
     /// Allow listening on a non-loopback address without a password
     #[arg(long, env = "LOCKRING_INSECURE")]
     insecure: bool,
@@ -196,7 +201,8 @@ impl Cache {
         };
         let tls = match (self.tls_certificate, self.tls_key, self.tls_ca) {
             (Some(certificate), Some(key), Some(ca)) => {
-                Some(Tls::load(&certificate, &key, &ca).map_err(Exit::usage)?)
+                let tls = Tls::load(&certificate, &key, &ca).map_err(Exit::usage)?;
+                Some(tls.with_shared_name(self.tls_name))
             }
             // clap ensures that either all three options are set or none is.
             _ => None,

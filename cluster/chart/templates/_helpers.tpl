@@ -61,6 +61,16 @@ annotations: {{ toJson (default dict $service.annotations) }}
 {{- concat $names .Values.tls.extraNames | join "," }}
 {{- end }}
 
+{{/* The host names in the certificate of the cache. Empty if there is no cache, or if it does not
+     use TLS. `helm upgrade --reuse-values` can leave `cache.tls` unset. */}}
+{{- define "lockring.cacheCertificateNames" -}}
+{{- if and .Values.cache.nodes (ne (toString .Values.cache.tls) "false") }}
+{{- $name := print (include "lockring.fullname" .) "-cache" }}
+{{- $service := printf "%s.%s" $name .Release.Namespace }}
+{{- list $name $service (print $service ".svc") (print $service ".svc.cluster.local") | join "," }}
+{{- end }}
+{{- end }}
+
 {{/* The access tokens from the values, plus the tokens for Prometheus and the cache nodes. */}}
 {{- define "lockring.tokens" -}}
 {{- $own := dict }}

@@ -22,7 +22,7 @@ rules:
   - { apiGroups: [""], resources: [persistentvolumeclaims, pods], verbs: [get, list, watch] }
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [{{ $name }}, {{ $name }}-tls, {{ $name }}-tokens]
+    resourceNames: [{{ $name }}, {{ $name }}-tls, {{ $name }}-cache-tls, {{ $name }}-tokens]
     verbs: [get, patch]
   {{- with .Values.existingSecret }}
   - { apiGroups: [""], resources: [secrets], resourceNames: [{{ quote . }}], verbs: [get] }
@@ -88,6 +88,8 @@ spec:
             - { name: EXISTING_SECRET, value: {{ default "" .Values.existingSecret | quote }} }
             - name: CERTIFICATE_NAMES
               value: "{{ if not .Values.tls.issuerRef }}{{ include "lockring.certificateNames" . }}{{ end }}"
+            - name: CACHE_CERTIFICATE_NAMES
+              value: "{{ if not .Values.tls.issuerRef }}{{ include "lockring.cacheCertificateNames" . }}{{ end }}"
             # Address the nodes directly, because the client Service has no endpoints while there is
             # no leader.
             - { name: LOCKRING_ENDPOINTS, value: {{ include "lockring.endpoints" . | quote }} }

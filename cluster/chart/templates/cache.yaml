@@ -1,6 +1,7 @@
 {{- $name := include "lockring.fullname" . }}
 {{- if .Values.cache.nodes }}
 {{- $labels := include "lockring.labels" (list . "cache") }}
+{{- $hasTls := include "lockring.cacheCertificateNames" . }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -38,6 +39,12 @@ spec:
             - --metrics=0.0.0.0:9121
             - --announce=$(ADDRESS)
             - --memory={{ .Values.cache.memory }}
+            {{- if $hasTls }}
+            - --tls-certificate=/etc/lockring-cache/tls.crt
+            - --tls-key=/etc/lockring-cache/tls.key
+            - --tls-ca=/etc/lockring-cache/ca.crt
+            - --tls-name={{ $name }}-cache
+            {{- end }}
           env:
             {{- include "lockring.clientEnv" . | nindent 12 }}
             - { name: ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
@@ -66,6 +73,12 @@ spec:
           resources: {{ toJson .Values.cache.resources }}
           volumeMounts:
             - { name: client, mountPath: /etc/lockring, readOnly: true }
+            {{- if $hasTls }}
+            - { name: tls, mountPath: /etc/lockring-cache, readOnly: true }
+            {{- end }}
       volumes:
+        {{- if $hasTls }}
+        - { name: tls, secret: { secretName: {{ $name }}-cache-tls } }
+        {{- end }}
         - {{ include "lockring.clientVolume" (list . "cache") | indent 10 | trim }}
 {{- end }}

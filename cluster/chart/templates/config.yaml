@@ -68,4 +68,17 @@ spec:
   dnsNames: {{ include "lockring.certificateNames" $ | splitList "," | toJson }}
   usages: [digital signature, server auth, client auth]
   privateKey: { algorithm: ECDSA, encoding: PKCS8 }
+{{- with include "lockring.cacheCertificateNames" $ }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-cache
+spec:
+  secretName: {{ $name }}-cache-tls
+  issuerRef: {{ toJson $.Values.tls.issuerRef }}
+  dnsNames: {{ splitList "," . | toJson }}
+  usages: [digital signature, server auth]
+  privateKey: { algorithm: ECDSA, encoding: PKCS8 }
+{{- end }}
 {{- end }}

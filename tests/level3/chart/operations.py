@@ -52,9 +52,11 @@ def redis_clients():
     with sentinel.master_for("lockring", **options).lock("redis", timeout=10) as lock:
         assert lock.owned()
     password = secret("lockring", "cache-password")
-    cache = redis.Redis("lockring-cache.lockring.svc", password=password)
-    cache.set("key", "value")
-    assert cache.get("key") == b"value"
+    cache = redis.Redis("lockring-cache.lockring.svc", password=password, ssl=True, ssl_ca_certs=CA)
+    # Some of the keys belong to the other cache node.
+    values = {f"key-{nth}": b"value" for nth in range(50)}
+    cache.mset(values)
+    assert cache.mget(values) == list(values.values())
 
 
 def reaper_in_another_namespace():
