@@ -186,6 +186,8 @@ pub fn now() -> tokio::time::Instant {
 /// - the timestamps that are displayed for events and outages;
 /// - choosing unused fencing tokens, revisions and ring epochs when a cluster is created or
 ///   restored, and checking beforehand that the clock is plausible;
+/// - the floor of a new leader's fencing tokens and the downtime that periods count, for which the
+///   clocks of a majority must agree;
 /// - the generation of a cluster incarnation, when a cluster is created, recovered or restored;
 /// - relative times on the command line, and the dates of generated certificates.
 ///
@@ -199,7 +201,7 @@ pub fn wall_ms() -> u64 {
 
 /// Converts to milliseconds, rounding down: cluster time may run slower than real time, but never
 /// faster.
-fn whole_ms(length: Duration) -> u64 {
+pub(crate) fn whole_ms(length: Duration) -> u64 {
     u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
 }
 

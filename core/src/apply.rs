@@ -7,7 +7,7 @@
 //! The code must therefore not read a clock, generate random numbers, or iterate in an order that
 //! differs between processes. It must not fail either: every possible entry has a result.
 //!
-//! *Time.* The stamps of the entries are the only source of time, and the state machine's clock
+//! *Time.* The entries are the only source of time, and the state machine's clock
 //! never goes backward (invariant I6 in `lib.rs`). If the Raft term of an entry differs from the
 //! term in its stamp, the entry was stamped by a deposed leader and has no effect (I7).
 //!
@@ -85,6 +85,9 @@ impl Machine {
         self.record_outage(entry.stamp);
         self.stamp = entry.stamp;
         self.clock = self.clock.max(entry.stamp.at);
+        if let Some(clock) = entry.majority_clock {
+            self.read_majority_clock(clock);
+        }
         self.dedup.set_capacity(entry.idempotency_window as usize);
         self.effects.limits.stored_bytes_max = entry.stored_bytes_max;
 
@@ -156,7 +159,7 @@ impl Machine {
     /// Handles the pending expirations of the sessions, locks and rings that a command uses.
     fn expire_due_for_command(&mut self, rules: &Rules<'_>, request: Option<Request>) {
         // Fast path: usually, no deadline has passed.
-        if self.deadlines.due_by(self.clock).is_none() {
+        if self.first_due().is_none() {
             return;
         }
         let session = rules.sender.session();

@@ -40,7 +40,7 @@ use crate::name::{LockName, Reason, RequestId, SessionId};
 use crate::outcome::{Limit, Outcome, Refusal, SessionEndCause, check_limit};
 use crate::planted::{self, Plant};
 use crate::session::{NewSession, Session, State};
-use crate::time::{ClusterTime, Deadline, Stamp, Ttl};
+use crate::time::{ClusterTime, Deadline, MajorityClock, Stamp, Ttl};
 use crate::usage::Usage;
 pub use abandon::Abandon;
 pub use acquire::{Acquire, Acquirer};
@@ -80,6 +80,10 @@ pub struct Entry {
     pub stored_bytes_max: u64,
     /// The commands, which are applied in this order.
     pub commands: Vec<Command>,
+    /// The wall-clock time according to a majority, if [`Machine::needs_majority_clock`] asked for
+    /// it. A new leader's fencing tokens start above a floor that is derived from this time, and
+    /// periods count the downtime that it confirms.
+    pub majority_clock: Option<MajorityClock>,
 }
 
 /// An operation, together with its request ID and the quotas that apply to it.
@@ -167,6 +171,7 @@ impl Entry {
             idempotency_window: limits::IDEMPOTENCY_WINDOW_DEFAULT,
             stored_bytes_max: limits::STORED_MIB_DEFAULT << 20,
             commands: Vec::new(),
+            majority_clock: None,
         }
     }
 }

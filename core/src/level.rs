@@ -23,12 +23,16 @@
 //! |---|---|
 //! | 0 | None |
 //! | 1 | `fence` in `Break` and `Revoke`; `reclaim` in `Acquire`; `ReleaseByOwner` |
-//! | 2 | The event history stores long rows in pieces |
+//! | 2 | `majority_clock` in `Entry`; `arrived` in `Acquire`; history rows in pieces |
 
 use crate::planted::{self, Plant};
 
 /// The feature level of this version.
 pub const CURRENT: u8 = 2;
+/// The level that adds [`crate::Entry::majority_clock`] and drops the limit on delayed locks.
+pub const MAJORITY_CLOCK: u8 = 2;
+/// The level that adds [`crate::Acquire::arrived`].
+pub const ORDERED_RECLAIM: u8 = 2;
 
 /// The fields and variants that were appended to the types that nodes store or send: the level,
 /// the name of the type, and the name of the addition.
@@ -46,6 +50,13 @@ pub const ADDITIONS: &[(u8, &str, &str)] = &[
     (1, "Revoke", "fence"),
     (1, "Session", "is_reclaimable"),
     (1, "SessionEndCause", "Reclaimed"),
+    (2, "Acquire", "arrived"),
+    (2, "Delay", "lock_delay_until"),
+    (2, "Entry", "majority_clock"),
+    (2, "Header", "downtime"),
+    (2, "Pong", "wall_ms"),
+    (2, "Refusal", "Overtaken"),
+    (2, "Session", "opened"),
 ];
 
 /// Returns the highest feature level that this node supports. This is [`CURRENT`], except in

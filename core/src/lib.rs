@@ -30,6 +30,7 @@
 //!     max_hold_ms: None,
 //!     value: String::new(),
 //!     reclaim: false,
+//!     arrived: None,
 //! });
 //! // The leader of term 1 creates this entry when the cluster time is 1 s.
 //! let entry = Entry {
@@ -122,13 +123,11 @@
 //! 1. `name`, `time`, `fence`, `mode`, [`limits`] and [`codec`]: basic types, constants, and the
 //!    binary encoding.
 //! 2. `outcome`, `event`, `view` and `violation`: the output of the state machine.
-//! 3. `session`, `lock`, `dedup`, `ring`, `deadlines` and `usage`: the tables. Most tables are
-//!    built on the copy-on-write map in `paged`.
-//! 4. `machine`: the state, and the logic that multiple operations share.
-//! 5. `command`: the input of the state machine, and the implementation of each operation.
-//! 6. `apply`: applying a log entry.
-//! 7. `snapshot`, `digest` and `audit`: encoding the state, comparing it between replicas, and
-//!    checking its invariants.
+//! 3. `session`, `lock`, `dedup`, `ring`, `deadlines`, `downtime` and `usage`: the tables. Most
+//! tables are built on the copy-on-write map in `paged`. 4. `machine`: the state, and the logic
+//! that multiple operations share. 5. `command`: the input of the state machine, and the
+//! implementation of each operation. 6. `apply`: applying a log entry. 7. `snapshot`, `digest` and
+//! `audit`: encoding the state, comparing it between replicas, and checking its invariants.
 
 #![cfg_attr(not(feature = "openapi"), no_std)]
 #![cfg_attr(not(test), warn(clippy::disallowed_types))]
@@ -145,6 +144,7 @@ mod command;
 mod deadlines;
 mod dedup;
 mod digest;
+mod downtime;
 mod event;
 mod fence;
 pub mod level;
@@ -188,7 +188,7 @@ pub use ring::{
 pub use session::NewSession;
 pub use slot::{SLOTS, SlotRange, slot_of};
 pub use snapshot::{FrozenState, SnapshotError, SnapshotSummary};
-pub use time::{ClusterTime, Deadline, Outage, Stamp, Ttl};
+pub use time::{ClusterTime, Deadline, MajorityClock, Outage, Stamp, Ttl};
 pub use usage::Usage;
 pub use view::{Counts, LockView, Permits, RevokedLease, SessionView, WaitRow, WaiterView};
 pub use violation::Violation;

@@ -70,10 +70,6 @@ pub const SESSIONS_MAX: usize = 1_000_000;
 /// Maximum number of locks in use in a cluster. A lock is in use if it has holders or waiters, or
 /// if it is delayed by a lock delay or by `once_per_ms`.
 pub const LOCKS_MAX: usize = 10_000_000;
-/// Maximum number of delayed locks in a cluster, counting both lock delays and `once_per_ms`
-/// periods. At this limit, a release with `once_per_ms` delays its lock for at most
-/// [`LOCK_DELAY_MS_MAX`], so that delayed locks cannot exhaust [`LOCKS_MAX`].
-pub const DELAYED_LOCKS_MAX: usize = 1_000_000;
 /// Maximum number of waiters in the queue of one lock.
 pub const WAITERS_PER_LOCK_MAX: usize = 10_000;
 /// Maximum number of concurrent holders of one lock.
@@ -199,7 +195,6 @@ const _: () = {
     assert!(TTL_MS_DEFAULT <= TTL_MS_MAX);
     assert!(WAIT_MS_MAX <= TTL_MS_MAX);
     assert!(TTL_MS_MAX <= HOLD_MS_MAX);
-    assert!(DELAYED_LOCKS_MAX < LOCKS_MAX);
     assert!(LOCKS_PER_ACQUIRE_MAX <= LEASES_PER_SESSION_MAX);
     assert!(PAGE_ROWS_DEFAULT <= PAGE_ROWS_MAX);
     assert!(EXPIRED_PER_ENTRY <= ENDED_PER_ENTRY_MAX);

@@ -6,10 +6,12 @@
 //! - `refusals`: decides whether a request is granted, queued or rejected.
 //! - `safety`: an independent check of mutual exclusion before each grant.
 //! - `grants`: starts and ends leases, and grants a freed lock to its next waiters.
+//! - `delays`: starts and ends lock delays and the periods of once-per-period jobs.
 //! - `waits`: adds waiters to the queues of locks, and removes them.
 //! - `sessions`: starts and ends sessions, including sessions that expire.
 //! - `expiry`: handles the deadlines that have passed, in chronological order.
 //! - `outages`: records periods without a working leader, to report them when a lease ends.
+//! - `wall_clock`: the floor of the fencing tokens, and the downtime that periods count.
 //! - `dedup`: deduplicates retries.
 //! - `rings`: removes the ring members of ended sessions, and handles the deadlines of rings.
 //! - `usage`: tracks the usage of each access token, and enforces quotas.
@@ -19,6 +21,7 @@
 //! operations keep them consistent.
 
 mod dedup;
+mod delays;
 mod expiry;
 mod grants;
 mod outages;
@@ -29,12 +32,14 @@ mod sessions;
 mod usage;
 mod view;
 mod waits;
+mod wall_clock;
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
 use crate::deadlines::Deadlines;
 use crate::dedup::DedupTable;
+use crate::downtime::Downtime;
 use crate::event::{Event, EventData, Message};
 use crate::fence::FenceCounter;
 use crate::limits;
@@ -61,6 +66,8 @@ pub struct Machine {
     /// Recent outages, latest first. Each outage is paired with the highest fencing token that was
     /// issued before it.
     pub(crate) outages: Vec<(u64, Outage)>,
+    /// `None` until an entry has included the time of a majority.
+    pub(crate) downtime: Option<Downtime>,
     pub(crate) fence_counter: FenceCounter,
     pub(crate) dedup: DedupTable,
     pub(crate) sessions: session::Table,
@@ -82,6 +89,8 @@ pub struct Machine {
 pub(crate) struct Bounds {
     pub(crate) sessions: usize,
     pub(crate) locks: usize,
+    /// Below [`crate::level::MAJORITY_CLOCK`], the number of delayed locks at which a period is cut
+    /// to [`limits::LOCK_DELAY_MS_MAX`].
     pub(crate) delayed_locks: usize,
     pub(crate) waiters_per_lock: usize,
     pub(crate) holders_per_lock: usize,
@@ -103,7 +112,7 @@ impl Default for Bounds {
         Self {
             sessions: limits::SESSIONS_MAX,
             locks: limits::LOCKS_MAX,
-            delayed_locks: limits::DELAYED_LOCKS_MAX,
+            delayed_locks: 1_000_000,
             waiters_per_lock: limits::WAITERS_PER_LOCK_MAX,
             holders_per_lock: limits::HOLDERS_PER_LOCK_MAX,
             leases_per_session: limits::LEASES_PER_SESSION_MAX,
@@ -182,7 +191,7 @@ impl Machine {
     /// everything that has expired, and the leader should append another entry immediately.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Deadline> {
-        self.deadlines.next()
+        self.deadlines.next(self.downtime_ms())
     }
 
     /// Advances the fencing tokens, revisions and ring epochs when a cluster is created or restored

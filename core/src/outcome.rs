@@ -270,6 +270,9 @@ pub enum Refusal {
         /// The lock.
         lock: LockName,
     },
+    /// The session to reclaim was opened after the request had [arrived](crate::Acquire::arrived).
+    /// If the caller is still connected, the node proposes the request again.
+    Overtaken,
 }
 
 impl From<RingRefusal> for Refusal {

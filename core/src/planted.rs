@@ -59,6 +59,10 @@ pub enum Plant {
     OperatorIgnoresFence,
     /// A request reclaims the lease of any owner that has used `reclaim`.
     ReclaimIgnoresOwner,
+    /// A new leader does not raise the counter of fencing tokens.
+    NoFenceFloor,
+    /// A reclaim replaces a session that was opened after the reclaim had arrived.
+    LateReclaim,
     /// Applying a release panics. This tests how a node shuts down if it cannot apply an entry.
     PanicInApply,
     /// Not a bug: the node behaves like the next version of lockring, with a higher feature level.
@@ -69,7 +73,7 @@ pub enum Plant {
 
 impl Plant {
     /// All injectable bugs.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 24] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -89,6 +93,8 @@ impl Plant {
         Self::LateCacheWrite,
         Self::OperatorIgnoresFence,
         Self::ReclaimIgnoresOwner,
+        Self::NoFenceFloor,
+        Self::LateReclaim,
         Self::PanicInApply,
         Self::NextLevel,
         Self::FirstLevel,
@@ -117,6 +123,8 @@ impl Plant {
             Self::LateCacheWrite => "late-cache-write",
             Self::OperatorIgnoresFence => "operator-ignores-fence",
             Self::ReclaimIgnoresOwner => "reclaim-ignores-owner",
+            Self::NoFenceFloor => "no-fence-floor",
+            Self::LateReclaim => "late-reclaim",
             Self::PanicInApply => "panic-in-apply",
             Self::NextLevel => "next-level",
             Self::FirstLevel => "first-level",

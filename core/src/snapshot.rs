@@ -8,7 +8,7 @@
 //! "lockring" · version: u16, little-endian · feature level: u8
 //! header:    revision, clock, last stamp, outages, highest fencing token,
 //!            highest epoch of any deleted ring, highest revision of any evicted outcome,
-//!            number of rows in each table
+//!            number of rows in each table, downtime
 //! waiting:   request ID, digest, ticket                         ordered by request ID
 //! outcomes:  request ID, digest, revision, outcome              ordered by revision
 //! ended:     sequence number, session, cause                    ordered by sequence number
@@ -36,6 +36,7 @@ use crate::audit::audit_rows;
 use crate::codec;
 use crate::dedup::{DedupTable, Record, RecordLog, WaitingRows};
 use crate::digest::Digest;
+use crate::downtime::Downtime;
 use crate::fence::FenceCounter;
 use crate::level;
 use crate::lock;
@@ -81,13 +82,14 @@ struct Header {
     fence_counter: FenceCounter,
     deleted_epoch: u64,
     evicted_revision: u64,
-    /// This field and the following fields are the number of rows in each table.
+    /// This field and the next five are the number of rows in each table.
     waiting: u64,
     outcomes: u64,
     ended: u64,
     sessions: u64,
     locks: u64,
     rings: u64,
+    downtime: Option<Downtime>,
 }
 
 /// What the header of a snapshot says about the state.
@@ -159,6 +161,7 @@ impl Machine {
                 sessions: self.sessions.rows.len() as u64,
                 locks: self.locks.rows.len() as u64,
                 rings: self.rings.rows.len() as u64,
+                downtime: self.downtime.clone(),
             },
             waiting,
             outcomes,
@@ -388,6 +391,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     let highest = header
         .revision
         .max(header.fence_counter.last())
+        .max(header.downtime.as_ref().map_or(0, |it| it.total_ms))
         .max(header.clock.0);
     if highest.max(last_ended).max(header.deleted_epoch) > u64::MAX / 2 {
         return Err(error("a number is too large"));
@@ -399,6 +403,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         clock: header.clock,
         stamp: header.stamp,
         outages: header.outages,
+        downtime: header.downtime,
         fence_counter: header.fence_counter,
         dedup,
         sessions: session::Table::rebuild(sessions, ended)

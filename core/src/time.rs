@@ -1,9 +1,10 @@
 //! Cluster time: a clock in milliseconds that advances only while there is a leader.
 //!
-//! The leader writes the cluster time into the stamp of each entry, and [`crate::Machine`] uses no
-//! other source of time. Every new leader resumes from the state machine's clock, so cluster time
-//! never runs faster than real time. As a result, a session never expires before its full TTL has
-//! passed in real time, measured from the stamp of the entry that opened or last renewed it.
+//! The leader writes the cluster time into the stamp of each entry, and [`crate::Machine`] ends
+//! sessions and leases by that time alone. Every new leader resumes from the state machine's clock,
+//! so cluster time never runs faster than real time. As a result, a session never expires before
+//! its full TTL has passed in real time, measured from the stamp of the entry that opened or last
+//! renewed it.
 
 use alloc::format;
 
@@ -33,6 +34,11 @@ impl ClusterTime {
     #[must_use]
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
+    }
+
+    /// Subtracts `ms` milliseconds, saturating at 0.
+    pub(crate) const fn minus_ms(self, ms: u64) -> Self {
+        Self(self.0.saturating_sub(ms))
     }
 
     /// Returns the milliseconds since `earlier`, or 0 if `earlier` is later than this time.
@@ -75,6 +81,16 @@ impl Stamp {
     pub fn age_ms_max(left_ms: u64) -> u64 {
         (left_ms / 100).clamp(1_000, 10_000)
     }
+}
+
+/// Bounds on the wall-clock time, as Unix times in milliseconds, on which a majority of the voters
+/// agrees. The wrong clocks of a minority can widen the interval, but cannot move it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MajorityClock {
+    /// A time that the clocks of a majority have reached.
+    pub earliest_ms: u64,
+    /// A time that the clocks of a majority have not passed.
+    pub latest_ms: u64,
 }
 
 /// The time by which an entry may be late before the gap is treated as an outage.

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use lockring_core::NodeId;
+use lockring_core::{NodeId, level};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{LogIdOptionExt, ServerState};
 
@@ -91,7 +91,7 @@ impl ReplicaInner {
         let election = Duration::from_millis(self.settings.election_ms);
         let within = PING_TIMEOUT + election + self.links.health.link_margin();
         let reply = calls
-            .call(wire::PING, wire::encode(&()), within)
+            .call(wire::PING, wire::encode(&level::latest()), within)
             .await
             .ok()?;
         self.links.undecodable.decode(id, wire::PING, &reply).ok()
@@ -110,8 +110,10 @@ impl ReplicaInner {
             log_end: self.log_store.last().next_index(),
             applied_end,
             can_lead: self.is_current() && has_majority,
-            // The handler in `serve.rs` overwrites this field, because only it knows the caller.
+            // The handler in `serve.rs` overwrites these two fields, because only it knows the
+            // caller.
             reaches_caller: true,
+            wall_ms: None,
             priority: self.settings.leader_priority,
             sync: self.links.health.own_sync(),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
-use lockring_core::NodeId;
+use lockring_core::{NodeId, level};
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, StreamAppendResult, TransferLeaderRequest, VoteRequest,
 };
@@ -129,10 +129,14 @@ impl ReplicaInner {
         body: Bytes,
     ) -> Result<Bytes, RequestError> {
         match kind {
-            wire::PING => Ok(wire::encode(&wire::Pong {
-                reaches_caller: self.links.is_up(from.id),
-                ..self.pong()
-            })),
+            wire::PING => {
+                let level = wire::decode(&body).unwrap_or(0).min(level::latest());
+                Ok(wire::encode(&wire::Pong {
+                    reaches_caller: self.links.is_up(from.id),
+                    wall_ms: (level >= level::MAJORITY_CLOCK).then(|| self.applied.clock.wall_ms()),
+                    ..self.pong()
+                }))
+            }
             wire::PRE_VOTE => {
                 let granted = self.handle_pre_vote(from.id, wire::decode(&body)?).await;
                 Ok(wire::encode(&granted))

@@ -37,6 +37,8 @@ pub struct RaftSettings {
     /// Whether this node, while it is the leader, automatically replaces members that have lost
     /// their data.
     pub auto_replace: bool,
+    /// Whether every peer must prove that it knows a cluster secret.
+    pub requires_secret: bool,
 }
 
 impl RaftSettings {
@@ -70,6 +72,7 @@ impl Default for RaftSettings {
             compare_interval_ms: 60_000,
             stall_ms_max: 20_000,
             auto_replace: false,
+            requires_secret: false,
         }
     }
 }

@@ -42,7 +42,8 @@ pub(super) const REPORT: u8 = 8;
 pub(super) const CHECKSUM: u8 = 9;
 /// Asks for the latest membership that a node has.
 pub(super) const MEMBERSHIP: u8 = 10;
-/// Asks for a [`Pong`].
+/// Asks for a [`Pong`]. The body is the highest feature level that the sender supports. It is empty
+/// if that level is below 2.
 pub(super) const PING: u8 = 11;
 /// Asks the founder (initial member) with the lowest ID to create a cluster.
 pub(super) const INIT: u8 = 12;
@@ -94,6 +95,9 @@ pub(super) struct Pong {
     pub(super) priority: u8,
     /// The responder's recent fsync latency.
     pub(super) sync: LatencySummary,
+    /// The responder's wall-clock time, if the sender's version knows this field. It is sent even
+    /// at a lower feature level, so that the leader has it as soon as the level is raised.
+    pub(super) wall_ms: Option<u64>,
 }
 
 /// A pre-vote request (§9.6): would the voter vote for this node?

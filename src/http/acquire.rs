@@ -13,6 +13,7 @@ use super::error_sets;
 use super::extract::{Json, Path, Prefer, RequestKey};
 use super::sessions::new_session;
 use super::success::{FENCE, Success};
+use super::unique_key::GuessableKey;
 use crate::access::Caller;
 use crate::service::{AcquireOutcome, outcome};
 
@@ -65,6 +66,7 @@ use crate::service::{AcquireOutcome, outcome};
 pub(super) async fn acquire(
     caller: Caller,
     RequestKey(key): RequestKey,
+    guessable_key: GuessableKey,
     Prefer(polling): Prefer,
     Path(lock): Path<LockName>,
     Json(body): Json<wire::Acquire>,
@@ -83,6 +85,7 @@ pub(super) async fn acquire(
             Acquirer::Session(session)
         }
         None => {
+            guessable_key.refuse()?;
             let session = new_session(&caller, body.ttl_ms, body.no_expiry, body.owner)?;
             Acquirer::OneLease(session)
         }
@@ -95,6 +98,7 @@ pub(super) async fn acquire(
         max_hold_ms: within("max_hold_ms", body.max_hold_ms, 1..=limits::HOLD_MS_MAX)?,
         value: text("value", body.value, limits::VALUE_BYTES_MAX)?,
         reclaim,
+        arrived: None,
     };
 
     let response = caller.acquire(key, acquire, polling).await?;

@@ -310,6 +310,10 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
             ErrorCode::Superseded,
             format!("a later request of the same owner has taken over the wait for `{lock}`"),
         ),
+        Refusal::Overtaken => ErrorResponse::new(
+            ErrorCode::Superseded,
+            "later requests of the same owner have kept reclaiming the lock",
+        ),
         Refusal::Revoked { lock } => ErrorResponse::new(
             ErrorCode::Revoked,
             format!(

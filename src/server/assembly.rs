@@ -517,6 +517,7 @@ fn raft_settings(cluster: &ClusterConfig, node: &NodeConfig) -> RaftSettings {
         idempotency_window: cluster.idempotency_window,
         stored_bytes_max: node.limits.stored_bytes_max,
         auto_replace: cluster.auto_replace && cluster.requires_secret(),
+        requires_secret: cluster.requires_secret(),
         ..RaftSettings::default()
     }
 }

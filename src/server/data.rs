@@ -247,7 +247,8 @@ fn check_clock(saved: &SavedState) -> Result<(), DataError> {
     // A cluster's first fencing token is derived from its creation time in whole seconds, so the
     // clock must reach the next whole second. For example, if the latest timestamp is 12:00:05.300,
     // the clock must reach 12:00:06.000.
-    let next_second_ms = (latest_ms / 1000 + 1) * 1000;
+    // The old cluster may have been running until now, so the current second counts too.
+    let next_second_ms = (latest_ms.max(clock::wall_ms()) / 1000 + 1) * 1000;
     let behind_ms = next_second_ms.saturating_sub(clock::wall_ms());
     if behind_ms <= CLOCK_SKEW_MS_MAX {
         std::thread::sleep(Duration::from_millis(behind_ms));

@@ -28,10 +28,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use lockring_core::{
-    Acquire, Acquirer, Command, Grant, LockName, NewSession, Op, Outcome, QueuedRequest, Refusal,
-    Reply, Request,
+    Acquire, Acquirer, Command, Grant, LockName, Machine, NewSession, Op, Outcome, QueuedRequest,
+    Refusal, Reply, Request, level,
 };
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, yield_now};
 use tokio::time::sleep_until;
 
 use super::commit::OnStale;
@@ -257,7 +257,35 @@ impl AcquireCall<'_> {
     }
 
     /// Proposes the command, and returns the reply of the state machine.
+    ///
+    /// A reclaim may replace only a session that existed while the caller was connected. If the
+    /// session is newer than this node's state was, the reclaim is therefore proposed again, which
+    /// cannot happen once a disconnect has dropped the call.
     async fn propose(&mut self, attempt: Attempt) -> Result<Reply, ServiceError> {
+        let is_ordered =
+            self.acquire.reclaim && self.service.view(Machine::level) >= level::ORDERED_RECLAIM;
+        if !is_ordered {
+            return self.propose_once(attempt).await;
+        }
+
+        let mut revision = self.service.revision();
+        let mut proposals = 0;
+        loop {
+            self.acquire.arrived = Some(revision);
+            // A paused node finds both the request and the end of its connection in the socket. Let
+            // the connection notice the end first.
+            yield_now().await;
+
+            let reply = self.propose_once(attempt).await?;
+            proposals += 1;
+            if reply.outcome != Outcome::Refused(Refusal::Overtaken) || proposals == PROPOSALS_MAX {
+                return Ok(reply);
+            }
+            revision = reply.revision;
+        }
+    }
+
+    async fn propose_once(&mut self, attempt: Attempt) -> Result<Reply, ServiceError> {
         self.service.inner.proposals.fetch_add(1, Ordering::Relaxed);
         let command = Command {
             request: Some(self.request),

@@ -28,17 +28,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const LONG: Duration = Duration::from_secs(3_600);
 pub(crate) const LONG_MS: u64 = LONG.as_secs() * 1_000;
 
-/// Returns the sequence number of a grant, counted from the creation of the cluster. This works
-/// because a cluster's fencing tokens start at a multiple of `NUMBERS_PER_SECOND`.
-pub(crate) fn nth_grant(fence: u64) -> u64 {
-    fence % lockring_core::limits::NUMBERS_PER_SECOND
-}
-
 /// A unique idempotency key.
 pub(crate) fn fresh_key() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let next = NEXT.fetch_add(1, Ordering::Relaxed);
-    format!("{}-{next}", std::process::id())
+    format!("{}-{next:016}", std::process::id())
 }
 
 /// Retries a request while it fails with status 503 or 504, as it can during an election. With the

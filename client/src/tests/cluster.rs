@@ -74,6 +74,7 @@ impl Cluster {
             level: 0,
             idempotency_window: limits::IDEMPOTENCY_WINDOW_DEFAULT,
             stored_bytes_max: u64::MAX,
+            majority_clock: None,
             commands: vec![Command {
                 request,
                 quotas: None,

@@ -123,6 +123,7 @@ impl Request {
                     max_hold_ms: acquire.max_hold_ms,
                     value: String::new(),
                     reclaim: false,
+                    arrived: None,
                 })
             }
             ("POST", ["locks", lock, "release"]) => {

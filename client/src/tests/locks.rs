@@ -73,6 +73,7 @@ async fn another_lease_of_the_session_neither_causes_nor_hides_a_loss() {
             max_hold_ms: None,
             value: String::new(),
             reclaim: false,
+            arrived: None,
         }));
     };
     acquire("other");

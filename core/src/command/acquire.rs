@@ -1,6 +1,9 @@
 //! Acquires a lock, or queues a request for it.
 
+use core::num::NonZeroU64;
+
 use super::*;
+use crate::level;
 
 /// Acquires a lock.
 ///
@@ -30,6 +33,11 @@ pub struct Acquire {
     /// If the earlier session holds the lock, the new lease replaces its lease without waiting, and
     /// keeps its maximum hold time. If it waits, the new request takes its position in the queue.
     pub reclaim: bool,
+    /// For a reclaim, a revision from before the node last knew that the caller was connected.
+    ///
+    /// The request does not replace a session that was opened in a later revision, because its
+    /// caller may be an earlier attempt that was cancelled. See [`Refusal::Overtaken`].
+    pub arrived: Option<u64>,
 }
 
 /// The session that acquires a lock.
@@ -52,6 +60,7 @@ impl Operation for Acquire {
             Acquirer::OneLease(new) => {
                 let normalized = Self {
                     by: Acquirer::OneLease(new.without_id()),
+                    arrived: None,
                     ..self.clone()
                 };
                 let dedup = Dedup::Normalized(Op::Acquire(normalized));
@@ -65,7 +74,13 @@ impl Operation for Acquire {
             cost,
             is_high_priority: false,
             dedup,
-            level: if self.reclaim { 1 } else { 0 },
+            level: match self {
+                Self {
+                    arrived: Some(_), ..
+                } => level::ORDERED_RECLAIM,
+                Self { reclaim: true, .. } => 1,
+                _ => 0,
+            },
         }
     }
 
@@ -131,6 +146,9 @@ impl Acquire {
         };
         let mut session = Session::new(new, expires_at, state);
         session.is_reclaimable = self.reclaimer().is_some();
+        if session.is_reclaimable && machine.level >= level::ORDERED_RECLAIM {
+            session.opened = NonZeroU64::new(machine.revision);
+        }
         machine.start_session(new.session, session);
     }
 

@@ -42,11 +42,12 @@ impl Operation for Break {
 
         let latest = machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX);
         let delay = machine.locks.get(&self.lock).and_then(Lock::delay);
-        if let Some(mut delay) = delay.filter(|delay| delay.until > latest && self.fence.is_none())
+        if let Some(delay) = delay
+            && delay.end(machine.downtime_ms()) > latest
+            && self.fence.is_none()
         {
-            delay.until = latest;
-            delay.cause = crate::DelayCause::Broken;
-            machine.set_delay(&self.lock, Some(delay));
+            let shortened = Delay::new(latest, crate::DelayCause::Broken, delay.token_id);
+            machine.set_delay(&self.lock, Some(shortened));
         }
 
         let leases = as_count(fences.len());

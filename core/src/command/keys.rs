@@ -131,7 +131,10 @@ impl Machine {
     pub fn key(&self, lock: &LockName) -> Option<KeyView> {
         let row = self.locks.get(lock)?;
         let Some(lease) = row.leases().last() else {
-            let until = row.delayed_until().unwrap_or_default();
+            let until = self
+                .delay_of_row(row)
+                .map(|(until, _)| until)
+                .unwrap_or_default();
             return Some(KeyView {
                 version: KeyVersion {
                     fence: None,

@@ -36,6 +36,14 @@ impl Acquire {
     ) -> Result<Outcome, Refusal> {
         // The number of sessions does not change, so its limit does not apply.
         machine.check_unused(new.session)?;
+        let opened = machine.sessions.get(old).and_then(|session| session.opened);
+        if let (Some(opened), Some(arrived)) = (opened, self.arrived)
+            && opened.get() > arrived
+            && !planted::is(Plant::LateReclaim)
+        {
+            return Err(Refusal::Overtaken);
+        }
+
         match machine.locks.lease_of(old, &self.lock).cloned() {
             Some(lease) => self.replace_lease(machine, &lease, new),
             None => self.replace_waiter(machine, old, new),

@@ -16,10 +16,6 @@ pub struct Release {
     ///
     /// The lock is not granted again until this time has passed since the start of the lease. The
     /// period is capped at [`limits::ONCE_PER_MS_MAX`].
-    ///
-    /// If [`crate::limits::DELAYED_LOCKS_MAX`] locks are already delayed, this lock is delayed for
-    /// at most one minute after the release. That still prevents a duplicate run on hosts that
-    /// start the job slightly later.
     pub once_per_ms: u64,
 }
 
@@ -44,19 +40,9 @@ impl Operation for Release {
         let since = machine.lease_with(holder, &self.lock, fence)?.since();
         machine.end_lease(&self.lock, fence, LeaseEnd::Released);
 
-        // For an ordinary release, `once_per_ms` is 0. `next_grant_at` is then the start of the
-        // lease, which is not in the future, so the lock is not delayed.
-        let mut next_grant_at = since.plus_ms(self.once_per_ms.min(limits::ONCE_PER_MS_MAX));
-        if machine.locks.delayed >= machine.bounds.delayed_locks {
-            next_grant_at = next_grant_at.min(machine.clock.plus_ms(limits::LOCK_DELAY_MS_MAX));
-        }
-        if next_grant_at > machine.clock {
-            let delay = Delay {
-                until: next_grant_at,
-                cause: crate::DelayCause::OncePer,
-                token_id: machine.expect_token_id(holder),
-            };
-            machine.delay(&self.lock, delay);
+        if self.once_per_ms > 0 {
+            let token_id = machine.expect_token_id(holder);
+            machine.start_period(&self.lock, (fence, since), self.once_per_ms, token_id);
         }
         Ok(Outcome::Released)
     }

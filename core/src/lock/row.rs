@@ -62,11 +62,47 @@ pub(crate) fn tally_of(leases: &[Lease]) -> PermitTally {
 /// next run of a once-per-period job. See [`DelayCause`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Delay {
+    /// In [period time](crate::downtime) for a period, and in cluster time otherwise.
     pub(crate) until: Deadline,
     pub(crate) cause: DelayCause,
     /// The access token of the session that caused the delay. The lock's memory is charged to this
     /// access token during the delay.
     pub(crate) token_id: TokenId,
+    /// For a period, the end of a shorter delay of the same lock. Downtime does not shorten it.
+    pub(crate) lock_delay_until: Option<Deadline>,
+}
+
+impl Delay {
+    pub(crate) const fn new(until: Deadline, cause: DelayCause, token_id: TokenId) -> Self {
+        Self {
+            until,
+            cause,
+            token_id,
+            lock_delay_until: None,
+        }
+    }
+
+    pub(crate) fn is_period(self) -> bool {
+        self.cause == DelayCause::OncePer
+    }
+
+    /// Returns [`Self::until`] in cluster time.
+    pub(crate) fn end(self, downtime_ms: u64) -> Deadline {
+        if self.is_period() {
+            self.until.minus_ms(downtime_ms)
+        } else {
+            self.until
+        }
+    }
+
+    /// Returns the cluster time until which the lock is delayed regardless of downtime.
+    pub(crate) fn fixed_end(self) -> Option<Deadline> {
+        if self.is_period() {
+            self.lock_delay_until
+        } else {
+            Some(self.until)
+        }
+    }
 }
 
 impl Lock {
@@ -103,10 +139,6 @@ impl Lock {
 
     pub(crate) fn delay(&self) -> Option<Delay> {
         self.full().and_then(|full| full.delay)
-    }
-
-    pub(crate) fn delayed_until(&self) -> Option<Deadline> {
-        self.delay().map(|delay| delay.until)
     }
 
     /// Returns the number of waiters.
@@ -176,7 +208,7 @@ impl Lock {
     /// Returns whether the lock is delayed. An expired delay remains in effect until the state
     /// machine removes it.
     pub(crate) fn is_delayed(&self) -> bool {
-        self.delayed_until().is_some()
+        self.delay().is_some()
     }
 
     /// Returns whether the lock could be granted to this waiter if the waiter were at the front of

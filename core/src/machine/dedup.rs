@@ -150,10 +150,12 @@ impl Machine {
                 self.dedup.add_waiting(call, queued.ticket);
                 return;
             }
-            // These rejections are not stored. After reaching a limit, the client may try again
-            // with the same request ID. A reused ID belongs to a different request, whose outcome
-            // must not be overwritten.
-            Outcome::Refused(Refusal::Limit { .. } | Refusal::RequestIdReused) => return,
+            // These rejections are not stored. After reaching a limit or being overtaken, the
+            // request may be sent again with the same request ID. A reused ID belongs to a
+            // different request, whose outcome must not be overwritten.
+            Outcome::Refused(
+                Refusal::Limit { .. } | Refusal::Overtaken | Refusal::RequestIdReused,
+            ) => return,
             _ => {}
         }
 

@@ -5,7 +5,7 @@
 
 use alloc::vec::Vec;
 
-use super::Machine;
+use super::{Machine, delays};
 use crate::deadlines::{DeadlineKind, Deadlines};
 use crate::event::LeaseEnd;
 use crate::fence::Fence;
@@ -14,6 +14,11 @@ use crate::name::{LockName, SessionId};
 use crate::session::State;
 
 impl Machine {
+    /// Returns what expires first, if its deadline has passed.
+    pub(crate) fn first_due(&self) -> Option<DeadlineKind> {
+        self.deadlines.due_by(self.clock, self.downtime_ms())
+    }
+
     /// Handles the deadlines that have passed, in chronological order, until the budget of the
     /// entry is exhausted.
     pub(crate) fn expire_due(&mut self) {
@@ -22,11 +27,13 @@ impl Machine {
             && self.effects.grants_left > 0
             && initial_budget - self.effects.cleanup_budget < self.bounds.expired_per_entry
         {
-            match self.deadlines.due_by(self.clock) {
+            match self.first_due() {
                 Some(DeadlineKind::Session(session)) => self.expire(session),
                 Some(DeadlineKind::Wait(ticket, lock)) => self.expire_wait(&lock, ticket),
                 Some(DeadlineKind::Hold(fence, lock)) => self.end_hold(&lock, fence),
-                Some(DeadlineKind::Delay(lock)) => self.end_delay(&lock),
+                Some(DeadlineKind::Delay(lock) | DeadlineKind::Period(lock)) => {
+                    self.end_delay_if_due(&lock);
+                }
                 Some(DeadlineKind::Ring(ring)) => self.handle_ring_deadline(&ring),
                 None => return,
             }
@@ -42,11 +49,7 @@ impl Machine {
     /// entries handle the rest.
     pub(crate) fn expire_due_in_lock(&mut self, lock: &LockName) {
         self.expire_holders(lock);
-
-        let delayed_until = self.locks.get(lock).and_then(Lock::delayed_until);
-        if delayed_until.is_some_and(|until| until <= self.clock) {
-            self.end_delay(lock);
-        }
+        self.end_delay_if_due(lock);
 
         while let Some(next) = self.locks.get(lock).and_then(Lock::next_waiter) {
             let id = next.session;
@@ -163,14 +166,6 @@ impl Machine {
         }
     }
 
-    /// Ends the delay of a lock, so that it can be granted again.
-    fn end_delay(&mut self, lock: &LockName) {
-        self.revision += 1;
-        self.set_delay(lock, None);
-        self.effects.freed.push_back(lock.clone());
-        self.finish_revision();
-    }
-
     /// Rebuilds the set of all deadlines from the session, lock and ring tables.
     pub(crate) fn derive_deadlines(&self) -> Deadlines {
         let mut deadlines = Deadlines::default();
@@ -191,8 +186,8 @@ impl Machine {
                 let kind = DeadlineKind::Wait(waiter.ticket, name.clone());
                 deadlines.insert(waiter.until, kind);
             }
-            if let Some(until) = lock.delayed_until() {
-                deadlines.insert(until, DeadlineKind::Delay(name.clone()));
+            if let Some(delay) = lock.delay() {
+                deadlines.insert(delay.until, delays::deadline_kind(name, delay));
             }
         }
         for (name, ring) in &self.rings.rows {

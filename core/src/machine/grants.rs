@@ -204,12 +204,8 @@ impl Machine {
             | SessionEndCause::NeverExisted => false,
         };
         if is_abnormal && delay_ms > 0 {
-            let delay = Delay {
-                until: self.clock.plus_ms(delay_ms),
-                cause: DelayCause::LockDelay,
-                token_id,
-            };
-            self.delay(lock, delay);
+            let until = self.clock.plus_ms(delay_ms);
+            self.delay(lock, Delay::new(until, DelayCause::LockDelay, token_id));
         }
 
         // If the lease was all that the lock had, there are no waiters to grant the lock to.
@@ -250,32 +246,6 @@ impl Machine {
             },
         };
         self.emit(data);
-    }
-
-    /// Delays the next grant of a lock, unless the lock is already delayed for longer. See
-    /// [`DelayCause`] for the possible reasons.
-    pub(crate) fn delay(&mut self, lock: &LockName, delay: Delay) {
-        let before = self.locks.get(lock).and_then(Lock::delayed_until);
-        if before.is_none_or(|before| before < delay.until) {
-            self.set_delay(lock, Some(delay));
-        }
-    }
-
-    /// Sets or clears the delay of a lock, and updates the usage and the deadline.
-    pub(crate) fn set_delay(&mut self, lock: &LockName, delay: Option<Delay>) {
-        let before = self
-            .locks
-            .change(lock, |row| replace(&mut row.delay, delay));
-        if let Some(before) = before {
-            self.usage.remove(before.token_id, Usage::delay(lock));
-        }
-        if let Some(delay) = delay {
-            self.usage.add(delay.token_id, Usage::delay(lock));
-        }
-        let from = before.map(|delay| delay.until);
-        let to = delay.map(|delay| delay.until);
-        self.deadlines
-            .replace(from, to, DeadlineKind::Delay(lock.clone()));
     }
 
     /// Returns the fencing tokens of the leases that an operator has selected, in ascending order:
@@ -397,12 +367,11 @@ impl Machine {
             } else if !admitted {
                 return;
             } else if !is_first_grant && self.effects.grants_left == 0 {
-                let delay = Delay {
-                    until: self.clock,
-                    cause: DelayCause::ManyGrants,
-                    token_id: self.expect_token_id(id),
-                };
-                self.delay(lock, delay);
+                let token_id = self.expect_token_id(id);
+                self.delay(
+                    lock,
+                    Delay::new(self.clock, DelayCause::ManyGrants, token_id),
+                );
                 return;
             } else {
                 // If the safety check fails, the waiter keeps its position in the queue, and is

@@ -121,12 +121,9 @@ impl Machine {
     /// Returns the rejection for a request that cannot be granted immediately and does not wait.
     pub(crate) fn held_refusal(&self, lock: &LockName) -> Refusal {
         let row = self.locks.get(lock);
-        if let Some(delay) = row.and_then(Lock::delay) {
-            return Refusal::Delayed {
-                lock: lock.clone(),
-                until: delay.until,
-                cause: delay.cause,
-            };
+        if let Some((until, cause)) = row.and_then(|row| self.delay_of_row(row)) {
+            let lock = lock.clone();
+            return Refusal::Delayed { lock, until, cause };
         }
         Refusal::Held {
             lock: lock.clone(),

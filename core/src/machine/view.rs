@@ -10,7 +10,7 @@ use crate::fence::Fence;
 use crate::limits::LISTED_MAX;
 use crate::lock::{Lease, Lock, Waiter, as_count};
 use crate::name::{LockName, Owner, SessionId, TokenId};
-use crate::outcome::{DelayCause, Grant, LeaseRow, QueuedRequest, SessionEndCause};
+use crate::outcome::{Grant, LeaseRow, QueuedRequest, SessionEndCause};
 use crate::session::{Session, State};
 use crate::time::{ClusterTime, Deadline};
 use crate::usage::Usage;
@@ -28,13 +28,6 @@ impl Machine {
     pub fn lock(&self, lock: &LockName) -> Option<LockView> {
         let row = self.locks.get(lock)?;
         Some(self.lock_view(lock, row))
-    }
-
-    /// Returns the end time and the cause of a lock's delay, or `None` if the lock is not delayed.
-    #[must_use]
-    pub fn delay_of(&self, lock: &LockName) -> Option<(Deadline, DelayCause)> {
-        let delay = self.locks.get(lock)?.delay()?;
-        Some((delay.until, delay.cause))
     }
 
     /// Returns the locks in use whose names start with `prefix`, ordered by name. If `after` is
@@ -256,7 +249,7 @@ impl Machine {
                 .collect(),
             queue_total: as_count(row.waiting()),
             highest_fence: row.highest_fence(),
-            delay: row.delay().map(|delay| (delay.until, delay.cause)),
+            delay: self.delay_of_row(row),
         }
     }
 

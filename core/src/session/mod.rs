@@ -8,6 +8,7 @@ mod ended;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
+use core::num::NonZeroU64;
 use core::ops::Bound;
 
 use serde::{Deserialize, Serialize};
@@ -78,6 +79,8 @@ pub(crate) struct Session {
     pub(crate) opened_by: Option<Arc<Record>>,
     /// Whether the session was opened with [`crate::Acquire::reclaim`].
     pub(crate) is_reclaimable: bool,
+    /// The revision in which a reclaimable session was opened. See [`crate::Acquire::arrived`].
+    pub(crate) opened: Option<NonZeroU64>,
     /// The number of leases that the session holds. Derived from the lock table.
     #[serde(skip)]
     pub(crate) leases: u32,
@@ -124,6 +127,7 @@ impl Session {
             state,
             opened_by: None,
             is_reclaimable: false,
+            opened: None,
             leases: 0,
             waits: 0,
         }

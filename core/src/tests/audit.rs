@@ -163,6 +163,7 @@ fn rich() -> Machine {
             max_hold_ms,
             value: String::new(),
             reclaim: false,
+            arrived: None,
         })
     };
 

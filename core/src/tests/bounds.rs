@@ -146,6 +146,7 @@ fn commands_for_a_lock_with_many_holders_are_fast_while_sessions_expire() {
             max_hold_ms: None,
             value: String::new(),
             reclaim: false,
+            arrived: None,
         })
     };
     let holders = limits::HOLDERS_PER_LOCK_MAX as u128;
@@ -183,6 +184,7 @@ fn refusals_stay_small_however_many_holders_there_are() {
                 limits::VALUE_BYTES_MAX
             }),
             reclaim: false,
+            arrived: None,
         });
         machine.apply(1, &entry(0, [shared]));
     }

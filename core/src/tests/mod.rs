@@ -61,6 +61,7 @@ fn acquire(id: SessionId, name: &str, wait_ms: u64) -> Op {
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     })
 }
 
@@ -73,6 +74,7 @@ fn acquire_one_lease(id: SessionId, name: &str, wait_ms: u64) -> Op {
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     })
 }
 

@@ -6,6 +6,7 @@
 //! linear search. If the model and the state machine disagree, one of the two has a bug.
 
 mod calls;
+mod delays;
 mod due;
 mod endings;
 mod holders;
@@ -64,6 +65,8 @@ struct Session {
     is_key: bool,
     /// The access token that can reclaim the session, if it was opened with `reclaim`.
     reclaimable_by: Option<TokenId>,
+    /// The revision in which the session was opened.
+    opened: u64,
     /// Set if the session has ended and still has leases or waits.
     ended: Option<(SessionEndCause, Option<Reason>)>,
 }
@@ -82,6 +85,8 @@ struct Lease {
     hold_until: Option<Deadline>,
     value: Option<Arc<str>>,
     revoked: Option<Reason>,
+    /// The downtimes since the grant.
+    downtimes_ms: Vec<i128>,
 }
 
 /// A waiter in the queue of a lock. A request that is granted immediately is also represented by a
@@ -113,7 +118,9 @@ pub(super) struct Naive {
     leases: Vec<Lease>,
     /// In the order of arrival.
     waits: Vec<Wait>,
-    delays: Vec<(LockName, (Deadline, DelayCause))>,
+    delays: Vec<delays::Delay>,
+    /// The term, the cluster time and the clocks of the last entry that had clocks.
+    reading: Option<(u64, ClusterTime, MajorityClock)>,
     ended: Vec<(SessionId, SessionEndCause)>,
     /// The newest outcomes.
     done: Vec<Done>,
@@ -145,6 +152,7 @@ impl Naive {
             leases: vec![],
             waits: vec![],
             delays: vec![],
+            reading: None,
             ended: vec![],
             done: vec![],
             kept: vec![],
@@ -176,6 +184,9 @@ impl Naive {
             });
         }
         self.wall_ms = entry.stamp.wall_ms;
+        if let Some(clocks) = entry.majority_clock {
+            self.read_clocks(term, clocks);
+        }
         self.idempotency_window = entry.idempotency_window as usize;
         self.events = vec![];
         self.messages = vec![];
@@ -265,11 +276,6 @@ impl Naive {
         self.waits.iter().find(|w| w.ticket == ticket)
     }
 
-    fn delay(&self, lock: &LockName) -> Option<Deadline> {
-        let delay = self.delays.iter().find(|(name, _)| name == lock);
-        delay.map(|(_, (until, _))| *until)
-    }
-
     fn delayed(&self, lock: &LockName) -> bool {
         self.delay(lock).is_some()
     }
@@ -278,7 +284,7 @@ impl Naive {
     fn in_use(&self) -> Vec<LockName> {
         let mut names: Vec<_> = self.leases.iter().map(|l| l.lock.clone()).collect();
         names.extend(self.waits.iter().map(|w| w.lock.clone()));
-        names.extend(self.delays.iter().map(|(name, _)| name.clone()));
+        names.extend(self.delays.iter().map(|delay| delay.lock.clone()));
         names.sort();
         names.dedup();
         names

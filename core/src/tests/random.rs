@@ -105,6 +105,8 @@ fn naive_model_finds_planted_bugs() {
         Plant::IndexFromHolderCount,
         Plant::OperatorIgnoresFence,
         Plant::ReclaimIgnoresOwner,
+        Plant::NoFenceFloor,
+        Plant::LateReclaim,
     ] {
         planted::ON_THREAD.set(Some(plant));
         assert!((1..=15).any(finds), "{plant:?}");
@@ -200,6 +202,7 @@ fn random_logs_reach_every_outcome() {
         "key_changed",
         "reclaimed",
         "revoked",
+        "overtaken",
         "replayed superseded",
         "replayed keys changed",
         "replayed lease_ended",

@@ -24,6 +24,7 @@ fn acquire_in(mode: Mode, number: u128, wait_ms: u64) -> Op {
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     })
 }
 

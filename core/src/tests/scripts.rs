@@ -7,14 +7,16 @@
 //! @1500 tick -> ended s1 expired; lost s1 db fence=3 by=expired; granted s2 db fence=4
 //! ```
 //! A line is `@time operation -> outcome; event; event…`. The stamp of the entry has this time and
-//! term 1; `stamp=2` sets another term. `key=` sets a request id, so that a later line can repeat
-//! the call. The operations:
+//! the entry's term, which is 1 unless `term=` is given; `stamp=2` sets another term. `level=` sets
+//! an earlier feature level. `clocks=` adds the time of a majority, and `spread=` the distance
+//! between its bounds. `key=` sets a request id, so that a later line can repeat the call. The
+//! operations:
 //!
 //! ```text
 //! tick · open S [ttl= owner= delay=] · renew S… · close S
 //! acquire S LOCK [mode=shared mode=2/5 wait= hold= value=]
 //! alone S LOCK [options of acquire and open]         (opens session S for this lease alone)
-//! reclaim S LOCK owner= [token= options of alone]    (like alone, and reclaims)
+//! reclaim S LOCK owner= [token= arrived= options of alone]   (like alone, and reclaims)
 //! owner-release OWNER LOCK [fence= token=]
 //! all S LOCK LOCK:shared LOCK:2/5 [hold=]            (several locks)
 //! abandon S LOCK at=ATTACHMENT [keeps=lease]
@@ -225,8 +227,19 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
         seen: machine.revision(),
         call: machine.revision(),
     });
-    let stamped = words.number("stamp").unwrap_or(1);
+    let term = words.number("term").unwrap_or(1);
+    let stamped = words.number("stamp").unwrap_or(term);
     let mut entry = Entry::tick(stamped, ClusterTime(at), 0);
+    entry.level = words
+        .number("level")
+        .map_or(level::CURRENT, |level| level.try_into().unwrap());
+    entry.majority_clock = words.number("clocks").map(|ms| {
+        let earliest_ms = limits::NUMBERS_SINCE_S * 1_000 + ms;
+        MajorityClock {
+            earliest_ms,
+            latest_ms: earliest_ms + words.number("spread").unwrap_or(0),
+        }
+    });
     entry.commands = op
         .into_iter()
         .map(|op| Command {
@@ -236,7 +249,7 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
         })
         .collect();
 
-    let applied = machine.apply(1, &entry);
+    let applied = machine.apply(term, &entry);
     if applied.void {
         return "void".to_string();
     }

@@ -67,6 +67,7 @@ fn other_kinds(number: u128) -> Vec<Op> {
             max_hold_ms,
             value: "v".into(),
             reclaim: false,
+            arrived: None,
         })
     };
     let permits = |count| Mode::Permits {
@@ -100,6 +101,7 @@ fn other_kinds(number: u128) -> Vec<Op> {
             max_hold_ms: None,
             value: String::new(),
             reclaim: false,
+            arrived: None,
         }),
         Op::Break(Break {
             lock: name("delayed"),

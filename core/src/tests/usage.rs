@@ -342,6 +342,7 @@ fn quotas_count_the_net_change_of_a_reclaim() {
         Op::Acquire(acquire) => Op::Acquire(Acquire {
             value: value.into(),
             reclaim: true,
+            arrived: None,
             ..acquire
         }),
         _ => unreachable!(),

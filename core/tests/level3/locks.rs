@@ -163,6 +163,7 @@ impl State {
             max_hold_ms: None,
             value: String::new(),
             reclaim: false,
+            arrived: None,
         });
 
         let request = Some(request);

@@ -95,6 +95,7 @@ impl State {
                 max_hold_ms: None,
                 value: String::new(),
                 reclaim: false,
+                arrived: None,
             }),
             Message::Release(fence) => Op::Release(Release {
                 session,

@@ -19,7 +19,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use lockring_core::{ClusterTime, Command, Deadline, Entry, Op, Renew, Reply, TokenId};
+use lockring_core::{
+    ClusterTime, Command, Deadline, Entry, MajorityClock, Op, Renew, Reply, TokenId, level,
+};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use parking_lot::Mutex;
@@ -33,6 +35,7 @@ use super::queue::{CREDIT_INTERVAL, FairQueue, QueuePosition, Scheduling};
 use crate::clock::{self, now};
 use crate::consensus::log::applier::{AppliedState, Raft};
 use crate::consensus::net::links::Links;
+use crate::consensus::net::majority_clock::{self, WallClockSample};
 use crate::consensus::raft::EncodedEntry;
 use crate::consensus::settings::RaftSettings;
 use crate::consensus::status::Role;
@@ -346,9 +349,13 @@ impl Writer {
         let stamp = planted::stamp_of_earlier_term(stamp, clock::instant());
 
         let (responder, written) = ProgressResponder::complete_only();
+        let level = self.applied.next_level();
+        let needs_clock = level >= level::MAJORITY_CLOCK
+            && self.applied.machine.read().needs_majority_clock(stamp);
         let proposal = EncodedEntry::new(Entry {
             stamp,
-            level: self.applied.next_level(),
+            level,
+            majority_clock: needs_clock.then(|| self.majority_clock()).flatten(),
             idempotency_window: self.settings.idempotency_window,
             stored_bytes_max: self.settings.stored_bytes_max,
             commands,
@@ -398,14 +405,33 @@ impl Writer {
         })
     }
 
-    /// Whether an entry without commands is needed, to raise the feature level or to advance the
-    /// state machine's clock for a pending deadline.
-    fn needs_entry(&self, term: u64) -> bool {
-        let (level, applied, deadline) = {
-            let machine = self.applied.machine.read();
-            (machine.level(), machine.clock(), machine.next_deadline())
+    /// The wall-clock time according to a majority of the voters.
+    fn majority_clock(&self) -> Option<MajorityClock> {
+        let membership = self.links.membership()?;
+        let own = WallClockSample::local(self.applied.clock.wall_ms());
+        let sample_of = |id| {
+            if id == self.links.id {
+                Some(own)
+            } else {
+                self.links.health.wall_clock(id)
+            }
         };
-        if level < self.applied.next_level() {
+        let voter_sets = membership.membership().get_joint_config();
+        majority_clock::read(voter_sets, sample_of, own.received)
+    }
+
+    /// Whether an entry without commands is needed: to raise the feature level, to count downtime,
+    /// or to advance the state machine's clock for a pending deadline.
+    fn needs_entry(&self, term: u64) -> bool {
+        let machine = self.applied.machine.read();
+        let (level, applied, deadline) =
+            (machine.level(), machine.clock(), machine.next_deadline());
+        let has_uncounted_downtime = machine.has_uncounted_downtime(term);
+        drop(machine);
+
+        if level < self.applied.next_level()
+            || (has_uncounted_downtime && self.majority_clock().is_some())
+        {
             return true;
         }
         let now = self.applied.clock.now(term);

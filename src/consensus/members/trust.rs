@@ -54,11 +54,17 @@ impl ReplicaInner {
         certificate: &Certificate,
     ) -> Result<Trust, Rejection> {
         let id = hello.from;
-        // A node that is still joining accepts every certificate that the CA has signed. It has no
-        // membership yet, or only an old one from a snapshot, in which every address may be out of
-        // date.
-        if !self.links.is_member() || is_valid_in(&self.own_membership(), id, certificate) {
+        if is_valid_in(&self.own_membership(), id, certificate) {
             return Ok(Trust::Permanent);
+        }
+        // A node that is still joining has no membership yet, or only an old one from a snapshot,
+        // in which every address may be out of date. It relies on the secret or on its
+        // configuration.
+        if !self.links.is_member() {
+            let is_trusted = self.settings.requires_secret || self.is_configured(id, certificate);
+            return is_trusted
+                .then_some(Trust::Permanent)
+                .ok_or(Rejection::WrongCertificate(id));
         }
 
         let newer = self.links.newer_membership(id).await;

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
 
+use super::majority_clock::WallClockSample;
 use crate::clock;
 use crate::consensus::raft::Membership;
 use crate::consensus::wire::Pong;
@@ -95,6 +96,8 @@ struct PingStats {
     /// The tick at which `last_pong` arrived.
     last_tick: u64,
     round_trips: Latencies,
+    /// The time that `last_pong` reports.
+    wall_clock: Option<WallClockSample>,
 }
 
 impl Health {
@@ -158,7 +161,21 @@ impl Health {
         let stats = state.members.entry(id).or_default();
         stats.last_pong = pong;
         stats.last_tick = tick;
-        stats.round_trips.add(sent, clock::instant());
+        let received = clock::instant();
+        stats.round_trips.add(sent, received);
+        stats.wall_clock = pong.wall_ms.map(|wall_ms| WallClockSample {
+            wall_ms,
+            sent,
+            received,
+        });
+    }
+
+    /// The wall-clock time of another member, if it has responded recently.
+    pub(crate) fn wall_clock(&self, id: NodeId) -> Option<WallClockSample> {
+        let tick = self.tick();
+        let state = self.state.lock();
+        let stats = state.members.get(&id)?;
+        stats.wall_clock.filter(|_| stats.is_recent(tick))
     }
 
     /// The last ping response of another member, if it is recent.

@@ -80,7 +80,7 @@ impl Acknowledgements for Members {
 
 /// This node's RPC connections to the other members, and its knowledge of their state.
 pub(crate) struct Links {
-    id: NodeId,
+    pub(crate) id: NodeId,
     pub(crate) dialer: Dialer,
     members: Arc<Members>,
     /// The connections, by member and channel ([`wire::CONTROL`] or [`wire::WORK`]).

@@ -1,6 +1,7 @@
 //! Communication with the other members: failure detection, admission, RPCs and replication
 //! streams.
 
+pub(super) mod majority_clock;
 pub(super) mod health;
 pub(super) mod pace;
 pub(super) mod admission;

@@ -40,6 +40,8 @@ pub(super) struct Cluster {
     pub(super) directories: BTreeMap<NodeId, (TempDir, u64)>,
     /// The nodes that start at a new address.
     pub(super) moved: BTreeSet<NodeId>,
+    /// Whether nodes behave as if the cluster had a secret, from their next start.
+    pub(super) has_secret: bool,
     raft_settings: RaftSettings,
     limits: PeerLimits,
     pub(super) network: Memory,
@@ -48,6 +50,8 @@ pub(super) struct Cluster {
     /// The tasks that write the nodes' logs in virtual time. A test can remove a node's task to
     /// control the node's writes itself.
     pub(super) log_writers: BTreeMap<NodeId, AbortOnDropHandle<()>>,
+    /// How far the wall clocks of some nodes are ahead, from their next start.
+    pub(super) clock_errors_ms: BTreeMap<NodeId, i64>,
     time: Time,
     /// When the cluster was created, by the test's clock and by the wall clock in milliseconds.
     created_at: (Instant, u64),
@@ -101,11 +105,13 @@ impl Cluster {
             nodes: BTreeMap::new(),
             directories: BTreeMap::new(),
             moved: BTreeSet::new(),
+            has_secret: true,
             raft_settings: RaftSettings::default(),
             limits: PeerLimits::default(),
             network: Memory::new(),
             disks: BTreeMap::new(),
             log_writers: BTreeMap::new(),
+            clock_errors_ms: BTreeMap::new(),
             time,
             created_at: (clock::now(), clock::wall_ms()),
         }
@@ -204,11 +210,16 @@ impl Cluster {
 
         // The wall clock follows virtual time, and keeps running while the node is down.
         let (created_at, created_ms) = self.created_at;
+        let error_ms = self.clock_errors_ms.get(&id).copied().unwrap_or(0);
+        let created_ms = created_ms.saturating_add_signed(error_ms);
         let wall_ms = move || created_ms + u64::try_from(created_at.elapsed().as_millis()).unwrap();
         let identity = Identity::new("test", id, *incarnation);
         let options = Options {
             identity: Arc::new(identity),
-            raft_settings: self.raft_settings,
+            raft_settings: RaftSettings {
+                requires_secret: self.has_secret,
+                ..self.raft_settings
+            },
             wal: wal.clone(),
             recovered,
             snapshots,
@@ -394,6 +405,7 @@ pub(super) async fn acquire(replica: &Replica, session: SessionId, name: &str) -
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     });
     send(replica, op).await.outcome
 }

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use lockring_core::{
     Abandon, Acquire, AcquireAll, Acquirer, Addresses, Break, Close, CloseCause, ClusterTime,
     Command, EndSession, Entry, Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine,
-    MemberName, MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release, ReleaseByOwner,
-    Renew, Request, RequestId, Revoke, RingName, RingOp, SessionId, SetValue, SlotRange, Stamp,
-    TokenId, Ttl, Usage, Want, Wants, Weight, codec, level,
+    MajorityClock, MemberName, MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release,
+    ReleaseByOwner, Renew, Request, RequestId, Revoke, RingName, RingOp, SessionId, SetValue,
+    SlotRange, Stamp, TokenId, Ttl, Usage, Want, Wants, Weight, codec, level,
 };
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -72,8 +72,24 @@ fn operations() -> [Vec<Op>; level::CURRENT as usize + 1] {
     [
         [acquisitions(), changes(), rings(), keys(), ends()].concat(),
         level_1(),
-        Vec::new(),
+        level_2(),
     ]
+}
+
+fn level_2() -> Vec<Op> {
+    let acquire = |number, reclaim| {
+        Op::Acquire(Acquire {
+            by: Acquirer::OneLease(new_session(number)),
+            lock: lock("a"),
+            mode: Mode::Exclusive,
+            wait_ms: 0,
+            max_hold_ms: None,
+            value: String::new(),
+            reclaim,
+            arrived: Some(u64::from(!reclaim)),
+        })
+    };
+    vec![acquire(1, true), acquire(2, true), acquire(3, false)]
 }
 
 fn level_1() -> Vec<Op> {
@@ -86,6 +102,7 @@ fn level_1() -> Vec<Op> {
             max_hold_ms: None,
             value: String::new(),
             reclaim: true,
+            arrived: None,
         })
     };
     let (reason, fence) = (Reason::parse("stuck").unwrap(), Some(Fence::claimed(2)));
@@ -184,6 +201,7 @@ fn acquisitions() -> Vec<Op> {
             max_hold_ms: Some(60_000),
             value: "10.0.0.1".to_owned(),
             reclaim: false,
+            arrived: None,
         })
     };
 
@@ -318,6 +336,10 @@ fn entry(level: u8) -> Entry {
         idempotency_window: 1_000,
         stored_bytes_max: 1 << 30,
         commands: commands.collect(),
+        majority_clock: (level >= level::MAJORITY_CLOCK).then_some(MajorityClock {
+            earliest_ms: 1_800_000_000_000,
+            latest_ms: 1_800_000_000_020,
+        }),
     }
 }
 

@@ -795,18 +795,32 @@ async fn join_is_indeterminate_if_the_leader_changes_halfway() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_without_data_accepts_members_that_have_moved() {
-    let mut cluster = Cluster::without_nodes();
-    cluster.start(1).await;
+async fn node_without_data_needs_a_secret_to_accept_members_that_have_moved() {
     let target = Target {
         id: 1,
         address: String::new(),
         incarnation: None,
     };
     let hello = Identity::new("test", 2, 7).hello(&target, Purpose::Stream(1));
-    let for_no_address = Certificate::new(Vec::<u8>::new().into());
-    let node = &cluster.nodes[&1].inner;
-    let checked = node.check_certificate(&hello, &for_no_address).await;
-    assert_eq!(checked, Ok(Trust::Permanent));
-    cluster.stop_all().await;
+    for (requires_secret, address, expected) in [
+        (true, "moved".to_owned(), Ok(Trust::Permanent)),
+        (false, peer(2), Ok(Trust::Permanent)),
+        (
+            false,
+            "client".to_owned(),
+            Err(Rejection::WrongCertificate(2)),
+        ),
+    ] {
+        let mut cluster = Cluster::without_nodes();
+        cluster.has_secret = requires_secret;
+        cluster.start(1).await;
+        let node = &cluster.nodes[&1];
+        node.set_configured_members(&super::cluster::new_cluster(&[1, 2]).founders);
+        let checked = node
+            .inner
+            .check_certificate(&hello, &certificate(&address))
+            .await;
+        assert_eq!(checked, expected, "{address}");
+        cluster.stop_all().await;
+    }
 }

@@ -13,4 +13,5 @@ mod poison;
 mod snapshots;
 mod stale_membership;
 mod time;
+mod wall_clocks;
 mod work;

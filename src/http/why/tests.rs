@@ -91,6 +91,7 @@ impl Log {
             max_hold_ms,
             value: String::new(),
             reclaim: false,
+            arrived: None,
         })))
     }
 

@@ -153,7 +153,7 @@ const CORE: &[&[&str]] = &[
         "level",
     ],
     &["outcome", "event", "view", "violation"],
-    &["dedup", "usage"],
+    &["dedup", "usage", "downtime"],
     TABLES,
     &["machine"],
     &["command"],

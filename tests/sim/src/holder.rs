@@ -341,6 +341,7 @@ fn acquire(by: Acquirer, lock: LockName, mode: Mode, rng: &mut Rng) -> Op {
         max_hold_ms: max_hold_ms(rng),
         value: String::new(),
         reclaim: false,
+        arrived: None,
     })
 }
 
@@ -353,6 +354,7 @@ fn reclaim(rng: &mut Rng) -> Op {
         max_hold_ms: max_hold_ms(rng),
         value: String::new(),
         reclaim: true,
+        arrived: None,
     })
 }
 

@@ -90,6 +90,7 @@ fn wait(rng: &mut Rng) -> Op {
         max_hold_ms: None,
         value: "x".repeat(VALUE_BYTES_MAX),
         reclaim: false,
+        arrived: None,
     })
 }
 

@@ -18,7 +18,7 @@
 //!
 //! Reading order: `rng`, `net`, `disk`, `node`, `world`, `conditions`, `history`, `call`,
 //! `clients`, `holder`, `member`, `waiter`, `hostile`, `watcher`, `kinds`, `faults`, `quiet`,
-//! `late`, `situations`, `shared_log`, `record`, `run`, `operations`, `liveness`.
+//! `late`, `wall_clocks`, `situations`, `shared_log`, `record`, `run`, `operations`, `liveness`.
 
 pub mod rng;
 pub mod net;
@@ -40,6 +40,7 @@ pub mod faults;
 mod comeback;
 mod quiet;
 mod late;
+mod wall_clocks;
 pub mod situations;
 pub mod shared_log;
 pub mod record;

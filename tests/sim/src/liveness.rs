@@ -416,6 +416,7 @@ fn acquire(number: u128) -> Request {
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     };
     Request::Command(RequestId::from_bits(number), Op::Acquire(acquire))
 }

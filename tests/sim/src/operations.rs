@@ -451,6 +451,7 @@ async fn acquire(replica: &Replica) -> Option<u64> {
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     });
     let command = Command::from(op);
     let within = Duration::from_millis(500);

@@ -135,6 +135,7 @@ fn acquire(
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     });
     match command(world, rng, op)? {
         Outcome::Granted(grant) => Some(grant),

@@ -43,6 +43,7 @@ impl Waiter {
                 max_hold_ms: None,
                 value: String::new(),
                 reclaim: false,
+                arrived: None,
             }),
             (Some(session), Some(lease)) => Op::Release(Release {
                 session,

@@ -27,6 +27,7 @@ use crate::panics;
 use crate::rng::{Rng, Trace};
 use crate::shared_log::SharedLog;
 use crate::waiter::Waiter;
+use crate::wall_clocks::WallClocks;
 use crate::watcher::Watcher;
 
 /// The number of clients that wait for a long time.
@@ -88,6 +89,7 @@ pub struct World {
     /// How much longer things may take, under the worst conditions so far.
     pub allowance_ms: u64,
     late: Late,
+    wall_clocks: WallClocks,
     setup: Setup,
     clock: Millis,
     answers: Answers,
@@ -132,6 +134,7 @@ impl World {
             counts: std::collections::BTreeMap::new(),
             allowance_ms: 0,
             late: Late::default(),
+            wall_clocks: WallClocks::default(),
             setup: Setup {
                 founders: (1..=founders).collect(),
                 raft_settings,
@@ -211,6 +214,10 @@ impl World {
             Err(why) => self.violations.push(why),
         }
         self.late = late;
+
+        let mut wall_clocks = std::mem::take(&mut self.wall_clocks);
+        self.violations.extend(wall_clocks.observe(self).err());
+        self.wall_clocks = wall_clocks;
     }
 
     /// Runs the consistency audit of the leader's state machine, and checks the quotas.

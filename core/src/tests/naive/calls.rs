@@ -45,6 +45,9 @@ impl Call {
             Op::Keys(keys) => keys.session = SessionId::from_bits(0),
             _ => {}
         }
+        if let Op::Acquire(acquire) = &mut op {
+            acquire.arrived = None;
+        }
         Some(Self {
             session: caller(&command.op),
             token_id,
@@ -212,7 +215,9 @@ impl Naive {
                 wait.unwrap().calls.push(call);
                 return;
             }
-            Outcome::Refused(Refusal::Limit { .. } | Refusal::RequestIdReused) => return,
+            Outcome::Refused(
+                Refusal::Limit { .. } | Refusal::Overtaken | Refusal::RequestIdReused,
+            ) => return,
             _ => {}
         }
         self.done.push(Done {
@@ -306,6 +311,7 @@ impl Naive {
             max_hold_ms,
             value,
             reclaim,
+            arrived,
         }) = op
         else {
             unreachable!("only called for an acquire")
@@ -320,7 +326,7 @@ impl Naive {
         match by {
             Acquirer::Session(id) => self.acquire(*id, &wanted),
             Acquirer::OneLease(new) if *reclaim && *mode == Mode::Exclusive => {
-                self.reclaim(new, &wanted)
+                self.reclaim(new, &wanted, *arrived)
             }
             Acquirer::OneLease(new) => self.acquire_one_lease(new, &wanted),
         }
@@ -361,6 +367,7 @@ impl Naive {
             is_granted: false,
             is_key: false,
             reclaimable_by: None,
+            opened: self.revision,
             ended: None,
         });
         self.emit(EventData::SessionOpened {

@@ -27,8 +27,10 @@ impl Naive {
                 due.push((until, 2, u128::from(lease.fence), no_name()));
             }
         }
-        for (lock, (until, _)) in &self.delays {
-            due.push((*until, 3, 0, lock.clone()));
+        for delay in &self.delays {
+            // Periods that downtime has moved below 0 keep their order.
+            let order = u128::MAX - delay.until.min(0).unsigned_abs();
+            due.push((delays::time_of(delay.until), 3, order, delay.lock.clone()));
         }
 
         due.sort();
@@ -75,13 +77,6 @@ impl Naive {
             None => LeaseEnd::MaxHold,
         };
         self.take_lease(fence, cause);
-        self.finish_revision();
-    }
-
-    fn end_delay(&mut self, lock: &LockName) {
-        self.revision += 1;
-        self.delays.retain(|(name, _)| name != lock);
-        self.freed.push(lock.clone());
         self.finish_revision();
     }
 
@@ -182,9 +177,7 @@ impl Naive {
             }
         }
 
-        if self.delay(lock).is_some_and(|until| until <= self.clock) {
-            self.end_delay(lock);
-        }
+        self.end_delay(lock);
 
         while let Some(next) = self.queue(lock).first() {
             let session = next.session;

@@ -26,14 +26,6 @@ impl Naive {
         self.freed.push(lock);
     }
 
-    /// Starts the delay of a lock, unless a longer one is running.
-    pub(super) fn start_delay(&mut self, lock: &LockName, until: Deadline, cause: DelayCause) {
-        if self.delay(lock).is_none_or(|before| before < until) {
-            self.delays.retain(|(name, _)| name != lock);
-            self.delays.push((lock.clone(), (until, cause)));
-        }
-    }
-
     pub(super) fn emit_end(&mut self, lease: &Lease, cause: LeaseEnd) {
         let (ttl, renewed) = self.last_ttl(lease.session);
         let times = LeaseTimes {

@@ -112,6 +112,7 @@ impl Naive {
                 hold_until: wait.max_hold_ms.map(|ms| since.plus_ms(ms)),
                 value: shown(&wait.value),
                 revoked: None,
+                downtimes_ms: vec![],
             },
         )
     }
@@ -152,15 +153,8 @@ impl Naive {
             Ok(lease) => lease,
             Err(stale) => return stale,
         };
-        let period = once_per_ms.min(limits::ONCE_PER_MS_MAX);
-        let mut next_at = lease.since.plus_ms(period);
-        if self.delays.len() >= self.bounds.delayed_locks {
-            next_at = next_at.min(self.clock.plus_ms(limits::LOCK_DELAY_MS_MAX));
-        }
         self.end_lease(fence, LeaseEnd::Released);
-        if next_at > self.clock {
-            self.start_delay(lock, next_at, DelayCause::OncePer);
-        }
+        self.start_period(&lease, once_per_ms);
         self.after_lease_end(id, lock, SessionEndCause::Closed);
         Outcome::Released
     }
@@ -277,9 +271,11 @@ impl Naive {
         // The delay after a periodic job can be longer than any lock delay. It is shortened to the
         // longest lock delay.
         let latest = self.clock.plus_ms(limits::LOCK_DELAY_MS_MAX);
-        for (_, delay) in self.delays.iter_mut().filter(|(name, _)| name == lock) {
-            if delay.0 > latest && only.is_none() {
-                *delay = (latest, DelayCause::Broken);
+        for delay in self.delays.iter_mut().filter(|delay| delay.lock == *lock) {
+            if delay.until > latest.0.into() && only.is_none() {
+                delay.until = latest.0.into();
+                delay.cause = DelayCause::Broken;
+                delay.covered_until = 0;
             }
         }
         Outcome::Broken {

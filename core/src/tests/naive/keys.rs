@@ -15,7 +15,7 @@ impl Naive {
 
         let leases = self.leases_on(lock);
         let Some(lease) = leases.last() else {
-            let until = self.delay(lock).unwrap_or(ClusterTime(0));
+            let until = self.delay(lock).map_or(ClusterTime(0), |(until, _)| until);
             let version = KeyVersion {
                 fence: None,
                 until,

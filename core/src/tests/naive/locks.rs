@@ -266,8 +266,8 @@ impl Naive {
     /// The refusal of a request that does not wait, if the lock is not free.
     pub(super) fn not_free(&self, name: &LockName) -> Refusal {
         let lock = name.clone();
-        match self.delays.iter().find(|(delayed, _)| delayed == name) {
-            Some(&(_, (until, cause))) => Refusal::Delayed { lock, until, cause },
+        match self.delay(name) {
+            Some((until, cause)) => Refusal::Delayed { lock, until, cause },
             None => Refusal::Held {
                 holders: self.holders(name),
                 queue: u32::try_from(self.queue(name).len()).unwrap(),

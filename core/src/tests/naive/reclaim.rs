@@ -14,9 +14,14 @@ impl Naive {
         found.map(|session| session.id)
     }
 
-    pub(super) fn reclaim(&mut self, new: &NewSession, wanted: &Wanted<'_>) -> Outcome {
+    pub(super) fn reclaim(
+        &mut self,
+        new: &NewSession,
+        wanted: &Wanted<'_>,
+        arrived: Option<u64>,
+    ) -> Outcome {
         let outcome = match self.reclaimable(wanted.lock, new.token_id, &new.owner) {
-            Some(old) => self.take_over(old, new, wanted),
+            Some(old) => self.take_over(old, new, wanted, arrived),
             None => self.acquire_one_lease(new, wanted),
         };
         if !matches!(outcome, Outcome::Refused(_)) {
@@ -25,12 +30,22 @@ impl Naive {
         outcome
     }
 
-    fn take_over(&mut self, old: SessionId, new: &NewSession, wanted: &Wanted<'_>) -> Outcome {
+    fn take_over(
+        &mut self,
+        old: SessionId,
+        new: &NewSession,
+        wanted: &Wanted<'_>,
+        arrived: Option<u64>,
+    ) -> Outcome {
         let lock = wanted.lock.clone();
         let reused = self.refusal_to_open(new);
         let reused = reused.filter(|refusal| *refusal == Refusal::RequestIdReused);
         if let Some(refusal) = wanted.over_limit().or(reused) {
             return Outcome::Refused(refusal);
+        }
+
+        if arrived.is_some_and(|arrived| arrived < self.row(old).unwrap().opened) {
+            return Outcome::Refused(Refusal::Overtaken);
         }
 
         let mut wait = self.new_wait(new.session, wanted);

@@ -16,6 +16,9 @@ use crate::*;
 pub(in crate::tests) struct Log {
     pub(super) rng: StdRng,
     at: u64,
+    term: u64,
+    /// The total time without a leader.
+    downtime_ms: u64,
     /// The probabilities of the exclusive and the shared mode, in tenths. All other requests ask
     /// for permits.
     modes: (u32, u32),
@@ -44,6 +47,8 @@ impl Log {
             open: Vec::new(),
             rng,
             at: 0,
+            term: 7,
+            downtime_ms: 0,
             drawn: 100,
             revision: 0,
             idempotency_window: 0,
@@ -94,9 +99,17 @@ impl Log {
         let at = self.at.saturating_sub(if back { 300 } else { 0 });
         let commands = self.rng.random_range(0..4);
         let commands = (0..commands).map(|_| self.command()).collect();
-        let term = 7;
+        if self.rng.random_bool(0.05) {
+            self.term += 1;
+            self.downtime_ms += self.rng.random_range(0..3_000);
+        }
+        let term = self.term;
         // Sometimes the previous leader has created the entry, which must then have no effect.
-        let stamped = if self.rng.random_bool(0.03) { 6 } else { 7 };
+        let stamped = if self.rng.random_bool(0.03) {
+            term - 1
+        } else {
+            term
+        };
         if self.idempotency_window == 0 || self.rng.random_bool(0.01) {
             let sizes = [3, 30, limits::IDEMPOTENCY_WINDOW_DEFAULT];
             self.idempotency_window = sizes[self.rng.random_range(0..3)];
@@ -104,10 +117,21 @@ impl Log {
         let entry = Entry {
             commands,
             level: level::CURRENT,
+            majority_clock: self.majority_clock(),
             idempotency_window: self.idempotency_window,
             ..Entry::tick(stamped, ClusterTime(at), at + 1)
         };
         (term, entry)
+    }
+
+    /// The clocks of a majority, if the leader has read them. Their errors differ in each reading.
+    fn majority_clock(&mut self) -> Option<MajorityClock> {
+        let now_ms = limits::NUMBERS_SINCE_S * 1_000 + self.at + self.downtime_ms;
+        let clock = MajorityClock {
+            earliest_ms: now_ms - self.rng.random_range(0..500),
+            latest_ms: now_ms + self.rng.random_range(0..500),
+        };
+        self.rng.random_bool(0.5).then_some(clock)
     }
 
     fn command(&mut self) -> Command {
@@ -291,6 +315,7 @@ impl Log {
             value: self.value(),
             // The option has no effect in most of these requests.
             reclaim: self.rng.random_bool(0.1),
+            arrived: None,
         })
     }
 
@@ -310,7 +335,16 @@ impl Log {
             max_hold_ms: self.hold(),
             value: self.value(),
             reclaim: true,
+            arrived: self.arrival(),
         })
+    }
+
+    /// The revision of a node that may lag behind, if the node states it.
+    fn arrival(&mut self) -> Option<u64> {
+        let lag = self.rng.random_range(0..20);
+        self.rng
+            .random_bool(0.5)
+            .then(|| self.revision.saturating_sub(lag))
     }
 
     fn release_by_owner(&mut self) -> Op {

@@ -87,6 +87,7 @@ fn acquire(words: &Words<'_>, by: Acquirer) -> Op {
         max_hold_ms: words.number("hold"),
         value: value(words),
         reclaim: words.plain[0] == "reclaim",
+        arrived: words.number("arrived"),
     })
 }
 

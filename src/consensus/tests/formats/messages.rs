@@ -162,6 +162,14 @@ pub(super) fn calls() -> Vec<(&'static str, Vec<u8>)> {
         sample("read index", &index),
         sample("report", &report),
         sample("pong", &pong()),
+        sample("ping", &2_u8),
+        sample(
+            "pong with the time",
+            &wire::Pong {
+                wall_ms: Some(1_800_000_000_000),
+                ..pong()
+            },
+        ),
         sample("pre-vote", &pre_vote()),
         sample(
             "proposal failures",
@@ -189,6 +197,7 @@ fn pong() -> wire::Pong {
         reaches_caller: true,
         priority: 2,
         sync: latency_summary(),
+        wall_ms: None,
     }
 }
 

@@ -38,6 +38,7 @@ fn acquire(number: u128, session: u128) -> Request {
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     });
     command(number, op)
 }
