@@ -27,12 +27,14 @@ mod mutual_exclusion;
 mod takeover;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod unique_fences;
 mod waits;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Call, Event, History, Row};
+use crate::nemesis::{Fault, Nemesis};
 use crate::workload::Workload;
 
 /// The result of checking a rule, ordered by increasing severity.
@@ -212,6 +214,13 @@ pub fn check(history: &History) -> Vec<Property> {
         (rule.check)(history, &mut findings);
         Property::from_findings(rule.name, rule.promises, findings)
     };
+    let recorded = history.observed(RECORDED_RESULT).map(Property::recorded);
+    let mut faults = history.observed("fault").filter_map(Fault::from_event);
+    if faults.any(|fault| fault.kind == Nemesis::Rollback.to_string()) {
+        let unique = check_rule(&unique_fences::RULE, history);
+        return std::iter::once(unique).chain(recorded).collect();
+    }
+
     let mut properties: Vec<Property> =
         RULES.iter().map(|rule| check_rule(rule, history)).collect();
     for workload in Workload::value_variants() {
@@ -229,7 +238,7 @@ pub fn check(history: &History) -> Vec<Property> {
         }
     }
 
-    properties.extend(history.observed(RECORDED_RESULT).map(Property::recorded));
+    properties.extend(recorded);
     properties
 }
 

@@ -40,12 +40,13 @@ pub(super) struct Args {
 ///
 /// Each line lists the bug's name, the workloads, the faults, the duration of the run in seconds,
 /// and the expected rules. The run must violate at least one of those rules.
-const BUGS: [&str; 21] = [
+const BUGS: [&str; 22] = [
     "no-fence-check lock none 10 linearizability",
     "no-owner-check lock none 10 linearizability",
     "operator-ignores-fence reclaim none 10 takeover",
     "reclaim-ignores-owner reclaim none 10 takeover",
     "wall-clock-fence lock clock 15 mutual-exclusion",
+    "no-fence-floor lock rollback 20 unique-fences",
     "grant-to-expired queue stutter 60 mutual-exclusion",
     "holders-totals-ignored modes kill,partition 40 mutual-exclusion",
     "index-from-holder-count modes none 15 mutual-exclusion",
@@ -82,7 +83,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
 
         tested += 1;
         workloads.extend(bug_workloads.split(','));
-        nemeses.extend(faults.split(','));
+        // A rollback would disable most rules in the final run.
+        nemeses.extend(faults.split(',').filter(|fault| *fault != "rollback"));
 
         let started = Instant::now();
         show_progress(format!("looking for {bug}"));

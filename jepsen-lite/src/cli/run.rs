@@ -64,11 +64,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Verdict> {
     );
     let mut nemeses: Vec<Nemesis> = parse_selection("nemesis", &args.nemesis)?;
     let workloads: Vec<Workload> = parse_selection("workload", &args.workload)?;
-    // `all` selects only the faults that this run can inject.
+    // `all` selects only the faults that this run can inject, and that lose no data.
     if args.nemesis.iter().any(|name| name == "all") {
         let has_cache = workloads.contains(&Workload::Cache);
-        nemeses
-            .retain(|nemesis| *nemesis != Nemesis::Crash && (has_cache || !nemesis.needs_cache()));
+        nemeses.retain(|nemesis| {
+            !matches!(nemesis, Nemesis::Crash | Nemesis::Rollback)
+                && (has_cache || !nemesis.needs_cache())
+        });
     }
 
     let infrastructure = args.infrastructure.resolve();

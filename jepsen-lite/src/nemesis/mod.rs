@@ -14,6 +14,7 @@ mod corruption;
 mod machine;
 mod network;
 mod nodes;
+mod rollback;
 mod target;
 
 use std::fmt;
@@ -115,6 +116,8 @@ pub(crate) enum Nemesis {
     Member,
     /// Delete or corrupt a node's data, then replace the node
     Corrupt,
+    /// Roll a node back to a disk snapshot; not part of `all`, and disables most rules
+    Rollback,
     /// Make disks slow or fail (requires strace)
     Disk,
     /// Run a hostile client that has its own access token and tries to exhaust resources
@@ -135,10 +138,10 @@ impl fmt::Display for Nemesis {
 impl Nemesis {
     /// Whether this fault needs a healthy cluster.
     const fn runs_alone(self) -> bool {
-        use Nemesis::{CacheRestart, Comeback, Corrupt, Disk, Member, Stutter};
+        use Nemesis::{CacheRestart, Comeback, Corrupt, Disk, Member, Rollback, Stutter};
         matches!(
             self,
-            Stutter | Comeback | Member | Corrupt | Disk | CacheRestart
+            Stutter | Comeback | Member | Corrupt | Rollback | Disk | CacheRestart
         )
     }
 
@@ -168,6 +171,7 @@ impl Nemesis {
             Self::Comeback => injector.comeback(duration).await,
             Self::Member => injector.add_and_remove(duration).await,
             Self::Corrupt => injector.corrupt().await,
+            Self::Rollback => injector.roll_back(duration).await,
             Self::CacheLink => injector.stall_cache_link(duration).await,
             Self::CacheRestart => injector.restart_caches().await,
             Self::Disk => injector.slow_or_broken_disk(duration).await,

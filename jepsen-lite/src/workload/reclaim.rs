@@ -22,7 +22,7 @@ pub(super) async fn run(mut client: Client) {
     let mut round = 0;
     while client.is_running() {
         round += 1;
-        let key = format!("reclaim-{}-{round}", client.number);
+        let key = format!("reclaim-{}-{round:08}", client.number);
         let body = json!({
             "owner": owner,
             "reclaim": !client.percent_chance(ORDINARY_PERCENT),
@@ -71,11 +71,6 @@ async fn end_lease(client: &mut Client, lock: &str, owner: &str, fence: u64) {
             "revoke",
             route::revoke(lock),
             json!({"fence": fence, "reason": "test", "deadline_ms": 0}),
-        ),
-        4 => (
-            "release-by-owner",
-            route::release(lock),
-            json!({"owner": owner}),
         ),
         _ => (
             "release-by-owner",
