@@ -20,16 +20,14 @@ pub(super) struct Release {
     name: String,
     /// Session that holds the lock
     #[arg(long, value_name = "ID", value_parser = SessionId::parse)]
-    #[arg(requires = "fence", required_unless_present = "owner")]
+    #[arg(required_unless_present = "owner")]
     session: Option<SessionId>,
     /// Owner of a lease that was acquired with `lockring acquire --reclaim`
     #[arg(long, value_parser = Owner::parse, conflicts_with = "session")]
     owner: Option<Owner>,
     /// Fencing token of the lease
-    ///
-    /// If you omit this option with --owner, a late release ends a newer lease of that owner.
     #[arg(long, value_name = "N")]
-    fence: Option<u64>,
+    fence: u64,
     #[command(flatten)]
     options: CallOptions,
 }
@@ -39,7 +37,7 @@ impl Release {
         let request = wire::Release {
             session: self.session,
             owner: self.owner,
-            fence: self.fence.map(Fence::claimed),
+            fence: Some(Fence::claimed(self.fence)),
             once_per_ms: None,
         };
         let client = self.options.client()?;

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRef;
-use axum::http::header::CONNECTION;
+use axum::http::header::{CACHE_CONTROL, CONNECTION};
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
 use lockring_client::wire::header;
@@ -101,6 +101,8 @@ impl Api {
         if has_failed || !self.role.borrow().reaches_quorum {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        // Without this header, a proxy may cache a response, and call a stale token current.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers
             .entry(REVISION)
             .or_insert_with(|| HeaderValue::from(self.service.revision()));

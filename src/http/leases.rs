@@ -36,18 +36,19 @@ pub(super) async fn release(
 ) -> Result<Success, ApiError> {
     let once_per_ms =
         within("once_per_ms", body.once_per_ms, 1..=limits::ONCE_PER_MS_MAX)?.unwrap_or(0);
+    let fence = body.fence.ok_or_else(|| ApiError::missing("fence"));
     let op = match (body.session, body.owner) {
         (Some(session), None) => Op::Release(Release {
             session,
             lock,
-            fence: body.fence.ok_or_else(|| ApiError::missing("fence"))?,
+            fence: fence?,
             once_per_ms,
         }),
         (None, Some(owner)) => Op::ReleaseByOwner(ReleaseByOwner {
             token_id: caller.tenant.token_id().unwrap_or_default(),
             owner,
             lock,
-            fence: body.fence,
+            fence: Some(fence?),
             once_per_ms,
         }),
         (Some(_), Some(owner)) => {

@@ -24,6 +24,7 @@ mod check;
 mod peer;
 mod socket;
 mod extract;
+mod unique_key;
 mod error_sets;
 mod browser;
 mod batch;

@@ -15,6 +15,7 @@ use super::error::ApiError;
 use super::error_sets;
 use super::extract::{Json, NoFields, Path, Query, RequestKey, SessionRef, freshness, page_size};
 use super::success::Success;
+use super::unique_key::GuessableKey;
 use crate::access::{AccessError, Caller};
 use crate::service::{RenewedSession, Service, new_session_id, outcome, session_page};
 
@@ -43,8 +44,10 @@ const GRANTED_MAX: usize = 1_000;
 pub(super) async fn open_session(
     caller: Caller,
     RequestKey(key): RequestKey,
+    guessable_key: GuessableKey,
     Json(body): Json<wire::OpenSession>,
 ) -> Result<Success, ApiError> {
+    guessable_key.refuse()?;
     let delay_max = limits::LOCK_DELAY_MS_MAX;
     let delay_ms = within("lock_delay_ms", body.lock_delay_ms, 0..=delay_max)?;
     let op = Op::Open(NewSession {

@@ -16,17 +16,15 @@ pub struct Release {
     /// other lease can be released by its owner label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
-    /// Fencing token of the lease. Required with `session`. If you omit it with `owner`, a delayed
-    /// request can release a newer lease of that owner.
+    /// Fencing token of the lease. It is required, so that a delayed request cannot release a newer
+    /// lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "not_null")]
-    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    #[cfg_attr(feature = "openapi", schema(nullable = false, required = true))]
     pub fence: Option<Fence>,
     /// Period in milliseconds for a job that should run once per period, at most 366 days. The lock
     /// is delayed, and cannot be acquired again, until this time has elapsed since the lease was
-    /// granted. Omit the field if the job failed, so that the job can be retried immediately. If
-    /// the cluster has reached the `delayed_locks_max` limit, the lock is delayed for at most one
-    /// minute after the release.
+    /// granted. Omit the field if the job failed, so that the job can be retried immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub once_per_ms: Option<u64>,
 }

@@ -318,7 +318,8 @@ const IDEMPOTENCY_KEY_DESCRIPTION: &str = "\
     idempotency key, it takes effect only once, and you receive the result of the first attempt. \
     Retry promptly, because the cluster retains results only for a limited idempotency window. Use \
     a random value such as a UUID, never a job name: if two clients send the same idempotency key, \
-    the cluster treats them as one client and tells both that they hold the lock.";
+    the cluster treats them as one client and tells both that they hold the lock. In a request \
+    that opens a session, the key must have at least 16 characters, and no date without a UUID.";
 
 /// Description of the `Prefer` header.
 const PREFER_DESCRIPTION: &str = "\

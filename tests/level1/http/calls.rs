@@ -418,3 +418,43 @@ async fn head_and_options_have_no_body() {
     assert_eq!(options.header("allow"), Some("GET, HEAD, OPTIONS"));
     node.stop().await;
 }
+
+#[tokio::test]
+async fn guessable_key_cannot_open_a_session() {
+    let node = Node::alone().await;
+    let session = node.session("").await;
+    let in_session = serde_json::json!({"session": session});
+    for (nth, key) in ["1", "deploy-2027-01-05"].into_iter().enumerate() {
+        let acquire = format!("/v1/locks/{nth}/acquire");
+        for (path, body, status) in [
+            ("/v1/sessions", serde_json::json!({}), 422),
+            (&acquire, serde_json::json!({}), 422),
+            (&acquire, in_session.clone(), 200),
+        ] {
+            let entry = serde_json::json!({"path": path, "body": body, "idempotency_key": key});
+            let batch = serde_json::json!({"requests": [entry]}).to_string();
+            let responses = node.post("/v1/batch", &batch).await.success(200);
+            assert_eq!(responses["responses"][0]["status"], status, "{path} {key}");
+        }
+    }
+    let dated = node
+        .keyed("POST", "/v1/sessions", "deploy-2027-01-05", "{}")
+        .await;
+    assert_eq!(dated.problem(422, "invalid")["field"], "Idempotency-Key");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn proxies_may_not_cache_responses() {
+    let node = Node::alone().await;
+    let (_, fence) = node.hold("a").await;
+    for path in [
+        &format!("/v1/locks/a/check?fence={fence}"),
+        "/readyz",
+        "/v1/unknown",
+    ] {
+        let response = node.get(path).await;
+        assert_eq!(response.header("cache-control"), Some("no-store"), "{path}");
+    }
+    node.stop().await;
+}

@@ -11,6 +11,12 @@ use serde_json::{Map, Value, json};
 
 use super::node::Node;
 
+/// The incompatible changes for which the changelog has an upgrade step.
+const ANNOUNCED_BREAKS: [&str; 2] = [
+    "POST /v1/locks/{name}/release request: `required` was false and is true",
+    "POST /v1/locks/{name}/release request.fence: `required` was false and is true",
+];
+
 /// What is known about each field of an API, by its place, such as
 /// `POST /v1/locks/{name}/acquire request.ttl_ms`.
 type Fields = BTreeMap<String, Map<String, Value>>;
@@ -241,7 +247,8 @@ async fn clients_of_earlier_versions_are_served() {
             (place.to_owned(), serde_json::from_str(facts).unwrap())
         });
 
-        let errors = errors(&known_fields.collect(), &fields);
+        let mut errors = errors(&known_fields.collect(), &fields);
+        errors.retain(|error| !ANNOUNCED_BREAKS.contains(&error.as_str()));
         assert!(
             errors.is_empty(),
             "clients of this version can fail, see docs/internals/README.md#versions: {}\n{}",

@@ -100,6 +100,12 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Response {
 
 /// A request as bytes, with `connection: close`.
 pub(crate) fn request(method: &str, path: &str, headers: &str, body: &str) -> Vec<u8> {
+    // A request that opens a session needs a long key, but tests use short names.
+    let pad = |line: &str| match line.strip_prefix("idempotency-key: ").map(str::trim_end) {
+        Some(key) if !key.is_empty() => format!("idempotency-key: {key:-<16}\r\n"),
+        _ => line.to_owned(),
+    };
+    let headers: String = headers.split_inclusive("\r\n").map(pad).collect();
     let json = match body {
         "" => String::new(),
         _ => format!(

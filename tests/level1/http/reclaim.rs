@@ -43,6 +43,9 @@ async fn reclaim_fences_the_previous_holder() {
         "{why}"
     );
 
+    post(&node, "release", json!({"owner": "ci"}))
+        .await
+        .problem(422, "invalid");
     let late = json!({"owner": "ci", "fence": old["fence"]});
     post(&node, "release", late)
         .await

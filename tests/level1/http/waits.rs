@@ -283,18 +283,23 @@ async fn acquire_and_disconnect(node: &Node, by: Acquirer, lock: &str, wait_ms: 
         max_hold_ms: None,
         value: String::new(),
         reclaim: false,
+        arrived: None,
     };
     disconnect_during(node, Proposer::default(), acquire).await;
 }
 
 async fn disconnect_during(node: &Node, proposer: Proposer, acquire: Acquire) {
+    // A reclaim yields once before it proposes its command.
+    let polls = if acquire.reclaim { 2 } else { 1 };
     let mut call =
         Box::pin(
             node.service
                 .acquire(proposer, IdempotencyKey::Absent, acquire, Polling::Off),
         );
-    let once = std::future::poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx).is_pending()));
-    assert!(once.await, "its command is under way");
+    for _ in 0..polls {
+        let once = std::future::poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx).is_pending()));
+        assert!(once.await, "its command is under way");
+    }
 }
 
 #[tokio::test]
@@ -334,6 +339,7 @@ async fn closed_connection_does_not_undo_the_replacement_of_a_lease() {
         max_hold_ms: None,
         value: String::new(),
         reclaim: true,
+        arrived: None,
     };
     // Without an earlier lease, the request is undone like any other.
     let before = node.get("/v1/locks/page").await.revision();

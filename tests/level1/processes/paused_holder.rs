@@ -86,7 +86,9 @@ async fn paused_node_does_not_report_a_lease_that_has_ended() {
     let mut cluster = three_nodes().await;
     let follower = cluster.follower().await.unwrap();
     let caller = Caller::of_nodes(&cluster, cluster.others(follower));
-    let held = caller.post(path, "first", json!({"ttl_ms": 600_000})).await;
+    let held = caller
+        .post(path, "the-first-holder", json!({"ttl_ms": 600_000}))
+        .await;
     let held = held.expect(200).unwrap();
 
     let api = cluster.api(follower);
@@ -99,7 +101,9 @@ async fn paused_node_does_not_report_a_lease_that_has_ended() {
     caller
         .post("/v1/locks/late/release", "release", lease)
         .await;
-    let next = caller.post(path, "next", json!({"wait_ms": 25_000})).await;
+    let next = caller
+        .post(path, "the-second-holder", json!({"wait_ms": 25_000}))
+        .await;
     next.expect(200).unwrap();
     cluster.resume(follower).unwrap();
 
@@ -116,7 +120,9 @@ async fn paused_node_does_not_report_the_renewal_of_a_session_that_has_ended() {
     let leader = cluster.leader().await.unwrap();
     let follower = cluster.others(leader)[0];
     let caller = Caller::of_nodes(&cluster, cluster.others(follower));
-    let held = caller.post(path, "first", json!({"ttl_ms": 600_000})).await;
+    let held = caller
+        .post(path, "the-first-holder", json!({"ttl_ms": 600_000}))
+        .await;
     let held = held.expect(200).unwrap();
 
     // The first renewal opens the follower's connection to the leader.

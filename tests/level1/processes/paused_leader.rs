@@ -20,7 +20,9 @@ async fn leader_without_a_majority_stops_on_sigterm() {
     let caller = Caller::of_nodes(&cluster, [leader]);
     // Without a majority, neither the expiry of this session nor the write below can be committed.
     let short = json!({"ttl_ms": 1_000});
-    let opened = caller.post("/v1/sessions", "short", short).await;
+    let opened = caller
+        .post("/v1/sessions", &crate::support::calls::fresh_key(), short)
+        .await;
     opened.expect(201).unwrap();
     for id in cluster.others(leader) {
         cluster.kill(id).unwrap();

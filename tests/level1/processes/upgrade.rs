@@ -152,7 +152,7 @@ async fn assert_gated(cluster: &Cluster, id: u64, behind: &str) {
     let caller = Caller::of_nodes(cluster, [id]);
     for (action, body) in [
         ("acquire", json!({"owner": "ci", "reclaim": true})),
-        ("release", json!({"owner": "ci"})),
+        ("release", json!({"owner": "ci", "fence": 1})),
         ("break", json!({"reason": "test", "fence": 1})),
         (
             "revoke",

@@ -94,7 +94,9 @@ async fn contend(api: &Api) -> JoinSet<()> {
         waiting.spawn(async move {
             let body = json!({ "session": session, "wait_ms": 600_000 });
             // The test does not need the answer.
-            let _ = api.post_idempotent(&acquire, "wait", body).await;
+            let _ = api
+                .post_idempotent(&acquire, "waiting-for-the-lock", body)
+                .await;
         });
     }
     let all = async || {
