@@ -77,9 +77,8 @@ pub(super) enum FromSupervisor {
         code: u8,
         /// Whether the supervisor terminated the command because the lease was about to expire.
         lease_lost: bool,
-        /// The signal that terminated descendants while the command was being stopped. `None` if
-        /// the descendants finished, or if they merely exceeded the grace period after the command
-        /// exited on its own.
+        /// The signal that terminated descendants. `None` if the descendants finished, or if only
+        /// daemons exceeded the grace period after the command exited on its own.
         cut_short_by: Option<i32>,
     },
 }

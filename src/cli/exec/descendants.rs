@@ -7,6 +7,7 @@
 //! supervisor dies, `exec` does the same. Only processes that run as another user cannot be killed.
 
 use std::collections::HashSet;
+use std::fmt::Display;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -93,6 +94,19 @@ pub(super) fn describe_children() -> Option<String> {
         names.push(format!("and {} more", children.len() - NAMED_MAX));
     }
     Some(names.join(", "))
+}
+
+/// Whether a child of this process is not a daemon, because it has not called `setsid`.
+pub(super) fn has_child_in_own_session() -> bool {
+    // `getsid` cannot represent a session that began outside this PID namespace, as in a container.
+    let session_of = |process: &dyn Display| {
+        let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+        // The fields after the name are the state, the parent, the process group and the session.
+        let (_, fields) = stat.rsplit_once(')')?;
+        fields.split_whitespace().nth(3).map(str::to_owned)
+    };
+    let own = session_of(&"self");
+    children().iter().any(|child| session_of(child) == own)
 }
 
 /// The children of this process. Linux lists them separately for each thread.

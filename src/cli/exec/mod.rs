@@ -62,7 +62,7 @@ mod supervised;
 mod supervisor;
 mod terminal;
 
-use std::ffi::OsString;
+use std::ffi::{CStr, OsString};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -90,6 +90,10 @@ pub(super) use supervisor::ExecSupervisor;
 /// The hidden subcommand that runs [`ExecSupervisor`].
 pub(super) const SUPERVISOR_COMMAND: &str = "exec-supervisor";
 
+/// The name of the supervisor's process. It must not contain `lockring`, so that `pkill -9
+/// lockring` leaves the supervisor alive to kill the command's descendants.
+const SUPERVISOR_NAME: &CStr = c"lock-supervisor";
+
 /// Exit code for invalid arguments.
 pub(super) const USAGE: u8 = 120;
 /// Default exit code if the lock is held or delayed, or `--wait` timed out.
@@ -105,6 +109,9 @@ const SIGNAL_EXIT_CODES: RangeInclusive<u8> = 129..=192;
 
 /// The minimum for `--max-hold`. A shorter hold time would leave no time to kill the command.
 const MAX_HOLD_MIN: Duration = Duration::from_secs(1);
+
+/// The most by which `--once-per` is shortened. It is below the resolution of a cron schedule.
+const TOLERANCE_MS_MAX: u64 = 59_000;
 
 /// Timeout for ending the session in [`abandon`]. If the request fails, the session expires after
 /// its TTL.
@@ -122,9 +129,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// is killed before another client can acquire the lock, even if exec itself is stopped or killed.
 ///
 /// The command can still outlive the lock after a pause of the whole host, after `lockring break`,
-/// or if it does its work through `sudo`, `ssh` or a container. If exec and its internal supervisor
-/// process are killed together, as by `killall -9 lockring`, the command dies, but processes that
-/// it has started, such as a program in a shell script, keep running without the lock.
+/// or if it does its work through `sudo`, `ssh` or a container. If both exec and its internal
+/// process `lock-supervisor` are killed, the command dies, but processes that it has started keep
+/// running.
 ///
 /// To protect against these cases and against delayed writes, send the fencing token
 /// (LOCKRING_FENCE) with every write, and have the receiver reject any token lower than the highest
@@ -138,9 +145,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// unset.
 ///
 /// If the command exits on its own and leaves processes running, exec holds the lock for up to 3s
-/// to let them finish. It then kills them, prints a message, and returns the command's exit code. A
-/// script must therefore `wait` for background processes that take longer, including process
-/// substitutions such as `>(...)`.
+/// to let them finish. It then kills them, and the run has failed. A script must therefore `wait`
+/// for background processes that take longer, including process substitutions such as `>(...)`. A
+/// daemon that has called `setsid` is also killed, but does not fail the run.
 ///
 /// SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1 and SIGUSR2 are forwarded to the command. If exec
 /// ignores a signal, such as SIGHUP under `nohup`, the command ignores it too. If the command dies
@@ -209,6 +216,9 @@ pub(super) struct Exec {
     /// TIME must be between 1ms and 366d. A skipped run exits with code 0. A run that fails or
     /// loses the lock does not start a new period.
     ///
+    /// Timers are not exact, so the period ends early by a tenth of TIME, and by at most 59s. TIME
+    /// can therefore equal the interval of the schedule.
+    ///
     /// A run also fails if exec forwards SIGTERM, SIGINT or SIGQUIT to the command, or if the
     /// command exits within 2s of a forwarded SIGHUP. This applies even if the command exits with
     /// code 0, so a job that had just finished its work can run twice. Ctrl-C in a terminal, and
@@ -271,6 +281,12 @@ fn parse_period(text: &str) -> Result<Duration, String> {
     Ok(period)
 }
 
+/// Shortens a period, so that a run that starts slightly earlier than the last one is not skipped.
+fn with_tolerance(period: Duration) -> Duration {
+    let period_ms = duration::to_ms(period);
+    Duration::from_millis(period_ms - (period_ms / 10).min(TOLERANCE_MS_MAX))
+}
+
 fn parse_max_hold(text: &str) -> Result<Duration, String> {
     let max_hold = duration::parse(text)?;
     if max_hold < MAX_HOLD_MIN {
@@ -284,7 +300,7 @@ fn parse_max_hold(text: &str) -> Result<Duration, String> {
 enum RunResult {
     /// The command exited with this code, either on its own or because of a forwarded signal.
     Exited(u8),
-    /// The command exited, but its descendants had to be killed because of a signal. Contains the
+    /// The command exited, but its descendants had to be killed. Contains the
     /// exit code for `exec`.
     DescendantsKilled(u8),
     /// `exec` must terminate itself with this signal. Either the command died from SIGINT, Ctrl-C
@@ -376,7 +392,7 @@ impl Exec {
             result = RunResult::Exited(signals::exit_code(signal));
         }
         match result {
-            RunResult::Exited(0) => self.release(guard, self.once_per).await,
+            RunResult::Exited(0) => self.release(guard, self.once_per.map(with_tolerance)).await,
             _ if self.may_release(result) => self.release(guard, None).await,
             _ => abandon(&client, guard, result).await,
         }

@@ -1,17 +1,19 @@
 //! Starts the supervisor process, which runs the command, and exchanges messages with it.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 
 use lockring_client::{BootTime, LockGuard};
 use rustix::process::{Signal, getpid, kill_process};
 
-use super::SUPERVISOR_COMMAND;
 use super::channel::{self, Channel, FromSupervisor, InheritedFds, Start, ToSupervisor};
 use super::margins::Margins;
 use super::terminal::{Terminal, has_job_control};
+use super::{SUPERVISOR_COMMAND, SUPERVISOR_NAME};
 use crate::cli::options::Endpoints;
 use crate::program::this_program;
 
@@ -34,6 +36,7 @@ impl SupervisedCommand {
         let channel = Channel::new(ours)?;
 
         let mut program = this_program();
+        program.arg0(OsStr::from_bytes(SUPERVISOR_NAME.to_bytes()));
         // Remove an inherited `LOCKRING_INDEX`, because it belongs to the lease of an enclosing
         // `exec`, not to the lock in `LOCKRING_LOCK`.
         match guard.index() {

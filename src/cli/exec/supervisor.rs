@@ -69,6 +69,7 @@ pub(in crate::cli) struct ExecSupervisor {
 
 impl ExecSupervisor {
     pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
+        rustix::thread::set_name(super::SUPERVISOR_NAME)?;
         block_on(self.supervise())
     }
 
@@ -360,8 +361,12 @@ impl Supervisor {
         {
             self.channel.send(&FromSupervisor::LeftBehind(children));
             // Killing the descendants makes the run a failure, except if the command exited on its
-            // own and they merely exceeded the grace period.
-            if status.signaled() || self.is_stopping() || !self.may_wait() {
+            // own and only daemons have exceeded the grace period.
+            if status.signaled()
+                || self.is_stopping()
+                || !self.may_wait()
+                || descendants::has_child_in_own_session()
+            {
                 self.cut_short_by = Some(Signal::KILL);
             }
         } else if self.status.is_none() {

@@ -40,7 +40,10 @@ async fn job_runs_once_per_period_and_is_repeated_after_a_failure() {
 
     let lock = Caller::of(&cluster).lock("job").await;
     let delayed_ms = lock["delayed_for_ms"].as_u64().unwrap();
-    assert!((3_600_000..=7_200_000).contains(&delayed_ms), "{lock}");
+    assert!(
+        (3_600_000..=7_200_000 - 59_000).contains(&delayed_ms),
+        "{lock}"
+    );
 }
 
 /// Regression test: the job ran, and `exec` exited with code 0 without starting a period.

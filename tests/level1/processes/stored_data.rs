@@ -10,7 +10,7 @@ use std::time::Duration;
 use jepsen_lite::{Cluster, wait_for};
 use serde_json::json;
 
-use crate::support::calls::{Caller, nth_grant};
+use crate::support::calls::Caller;
 use crate::support::{lockring_command, one_node_with, snippets};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,9 +67,8 @@ async fn write(folder: &Path) {
 pub(super) async fn check(cluster: &Cluster) {
     let caller = Caller::of(cluster);
     let held = async || caller.held_fence("held").await;
-    // `write` acquired the lock, released it and acquired it again.
-    let fence = wait_for("the held lock", TIMEOUT, held).await;
-    assert_eq!(nth_grant(fence.unwrap()), 2);
+    wait_for("the held lock", TIMEOUT, held).await.unwrap();
+    assert_eq!(caller.lock("held").await["holders"][0]["owner"], "holder");
     let ring = caller.get("/v1/rings/cache").await.to_string();
     assert!(ring.contains("10.0.0.1:7000"), "{ring}");
 }

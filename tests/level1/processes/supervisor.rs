@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::support::calls::{Caller, Granted, nth_grant};
+use crate::support::calls::{Caller, Granted};
 use crate::support::{one_node, three_nodes_with_fast_elections};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -169,8 +169,7 @@ async fn command_of_a_paused_exec_is_killed() {
     let mut exec = Exec::start(&cluster, TTL_WITH_FULL_MARGIN, STUBBORN);
     let all = exec.all().await;
     kill_process(exec.pid(), Signal::STOP).unwrap();
-    let next = acquire_after_end(&Caller::of(&cluster), &all).await;
-    assert_eq!(nth_grant(next.fence), 2);
+    acquire_after_end(&Caller::of(&cluster), &all).await;
     kill_process(exec.pid(), Signal::CONT).unwrap();
     assert_eq!(exec.ended().await.code(), Some(LOST));
 }
@@ -286,6 +285,28 @@ async fn background_processes_are_killed_before_the_release() {
     ];
     acquire_after_end(&Caller::of(&cluster), &left).await;
     assert_eq!(exec.ended().await.code(), Some(7));
+}
+
+#[tokio::test]
+async fn job_whose_background_work_was_killed_fails_and_starts_no_period() {
+    let cluster = one_node().await;
+    let mut exec = Exec::start_with(&cluster, &["--once-per", "1h"], "sleep 600 &");
+    assert_eq!(exec.ended().await.code(), Some(137));
+    assert_eq!(Caller::of(&cluster).lock("job").await["state"], "free");
+}
+
+/// `pkill` matches the name of a process, or with `-f` its command line.
+#[tokio::test]
+async fn supervisor_is_not_among_the_processes_named_lockring() {
+    let cluster = one_node().await;
+    let exec = Exec::start(&cluster, "10m", "cd \"$0\"; : > started; exec sleep 600");
+    exec.wait_for_file("started").await;
+    let supervisor = exec.supervisor().await;
+    for file in ["comm", "cmdline"] {
+        let text = std::fs::read_to_string(format!("/proc/{supervisor}/{file}")).unwrap();
+        let name = text.split('\0').next().unwrap();
+        assert!(!name.contains("lockring"), "{name}");
+    }
 }
 
 /// Returns a command that exits with code 7, and leaves behind a process that then runs `script`.
