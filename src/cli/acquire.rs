@@ -72,7 +72,7 @@ pub(super) struct Acquire {
     /// `lockring release --owner`.
     ///
     /// If two commands with the same owner run at the same time, either one can end up with the
-    /// lock. Stop the earlier command first.
+    /// lock. A command that was stopped never takes the lock from a later one.
     #[arg(long, requires = "owner", conflicts_with_all = ["session", "shared", "permits"])]
     reclaim: bool,
     #[command(flatten)]
@@ -105,29 +105,38 @@ impl Acquire {
         let report = WaitReport::new(name);
         // The outer error is an interruption by a signal, and the inner error is a failed request.
         let granted = interruptible(report.during(&client, self.wait, acquire)).await??;
-        if self.options.json {
-            return print::json(&granted);
-        }
-
         let session = granted.session;
         let fence = granted.fence;
-        let row = [
-            name.to_owned(),
-            mode::format_with_index(granted.mode, granted.index),
-            fence.to_string(),
-            session.to_string(),
-            duration::format_lifetime(granted.expires_in_ms),
-        ];
-        print::table("LOCK  MODE  FENCE  SESSION  EXPIRES IN", [row])?;
         let holder = match self.owner.as_ref().filter(|_| self.reclaim) {
             Some(owner) => format!("--owner {}", print::shell_word(owner.as_str())),
             None => format!("--session {session}"),
         };
-        let name = print::shell_word(name);
-        print::message(format_args!(
-            "To release it: lockring release {name} {holder} --fence {fence}"
-        ));
-        Ok(())
+        let word = print::shell_word(name);
+        let advice = format!("To release it: lockring release {word} {holder} --fence {fence}");
+
+        let printed = self.options.print(&granted, |granted| {
+            let row = [
+                name.to_owned(),
+                mode::format_with_index(granted.mode, granted.index),
+                fence.to_string(),
+                session.to_string(),
+                duration::format_lifetime(granted.expires_in_ms),
+            ];
+            print::table("LOCK  MODE  FENCE  SESSION  EXPIRES IN", [row])
+        });
+        let Err(error) = printed.and_then(|()| print::check_delivered()) else {
+            if !self.options.json {
+                print::message(advice);
+            }
+            return Ok(());
+        };
+
+        // Nobody has learned the ID of a new session, so nobody could release its lock. An existing
+        // session may have held the lock before this command, and may be using it.
+        if self.session.is_none() && client.close_session(session).await.is_ok() {
+            anyhow::bail!("{error:#}; {name} was released again");
+        }
+        anyhow::bail!("{error:#}; {name} is still held. {advice}")
     }
 
     async fn acquire_all(self) -> anyhow::Result<()> {
@@ -162,12 +171,14 @@ impl Acquire {
         };
 
         let granted = self.options.client()?.acquire_locks(&request).await?;
-        self.options.print(&granted, |granted| {
-            let rows = granted.leases.iter().map(|lease| {
-                let mode = mode::format_with_index(lease.mode, lease.index);
-                [lease.lock.to_string(), mode, lease.fence.to_string()]
-            });
-            print::table("LOCK  MODE  FENCE", rows)
-        })
+        self.options
+            .print(&granted, |granted| {
+                let rows = granted.leases.iter().map(|lease| {
+                    let mode = mode::format_with_index(lease.mode, lease.index);
+                    [lease.lock.to_string(), mode, lease.fence.to_string()]
+                });
+                print::table("LOCK  MODE  FENCE", rows)
+            })
+            .map_err(|error| anyhow::anyhow!("{error:#}; session {session} still holds the locks"))
     }
 }

@@ -67,6 +67,8 @@ impl Bench {
 
     async fn measure(&self) -> anyhow::Result<Figures> {
         let options = &self.options.endpoints;
+        // Building a client checks that the access token may be sent to these endpoints.
+        options.client()?;
         let token = options.token()?;
         let tls = options.tls()?;
         let nodes = options

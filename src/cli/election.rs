@@ -123,6 +123,7 @@ impl ElectionName {
         let mut observer = client.observe(&self.name);
         while let Some(leader) = observer.try_next().await? {
             print_leader(leader.as_ref(), &self.options)?;
+            print::stop_without_reader()?;
         }
         Ok(())
     }
@@ -175,6 +176,7 @@ impl Campaign {
 
     async fn lead(&self, leadership: LockGuard, signals: &mut Signals) -> anyhow::Result<()> {
         self.print_state("leads", &leadership)?;
+        print::check_delivered()?;
         tokio::select! {
             cause = leadership.lost() => {
                 let message = format!("lost leadership of {}: {cause}", self.name);

@@ -70,27 +70,8 @@ impl History {
         } else {
             self.fetch_latest().await?
         };
-        if self.options.json {
-            return print::json(&history);
-        }
+        self.options.print(&history, print_table)?;
 
-        let rows = history.events.iter().map(|event| {
-            let [time, kind, fence, mode, owner, session, cause] = event::row(event);
-            let lock = event
-                .lock
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default();
-            [time, kind, lock, fence, mode, owner, session, cause]
-        });
-        print::table(
-            "TIME  EVENT  LOCK  FENCE  MODE  OWNER  SESSION  CAUSE",
-            rows,
-        )?;
-
-        for gap in &history.gaps {
-            print::message(event::gap(gap));
-        }
         if let Some(next) = history.next {
             print::message(format_args!(
                 "more events are available; to show them, use --after {next}"
@@ -155,4 +136,22 @@ impl History {
             }
         }
     }
+}
+
+fn print_table(history: &Events) -> anyhow::Result<()> {
+    let rows = history.events.iter().map(|event| {
+        let [time, kind, fence, mode, owner, session, cause] = event::row(event);
+        let lock = event
+            .lock
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        [time, kind, lock, fence, mode, owner, session, cause]
+    });
+    let titles = "TIME  EVENT  LOCK  FENCE  MODE  OWNER  SESSION  CAUSE";
+    print::table(titles, rows)?;
+    for gap in &history.gaps {
+        print::message(event::gap(gap));
+    }
+    Ok(())
 }

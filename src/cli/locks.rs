@@ -35,9 +35,9 @@ struct List {
     /// List only locks whose names start with this prefix
     #[arg(long)]
     prefix: Option<String>,
-    /// Maximum number of locks to list
-    #[arg(long, default_value_t = 1000, value_name = "N")]
-    limit: usize,
+    /// Maximum number of locks to list [default: all]
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
     #[command(flatten)]
     options: CallOptions,
 }
@@ -65,7 +65,15 @@ impl Locks {
 
 impl List {
     async fn run(self) -> anyhow::Result<()> {
-        let locks = self.fetch(&self.options.client()?).await?;
+        let limit = self.limit.unwrap_or(usize::MAX);
+        // One more lock shows whether the list is complete.
+        let mut locks = self
+            .fetch(&self.options.client()?, limit.saturating_add(1))
+            .await?;
+        if locks.len() > limit {
+            locks.truncate(limit);
+            print::message("further locks were omitted; raise --limit, or use --prefix");
+        }
         if self.options.json {
             return print::json(&locks);
         }
@@ -102,11 +110,11 @@ impl List {
         Ok(())
     }
 
-    async fn fetch(&self, client: &Client) -> anyhow::Result<Vec<wire::Lock>> {
+    async fn fetch(&self, client: &Client, limit: usize) -> anyhow::Result<Vec<wire::Lock>> {
         let mut locks = Vec::new();
         let mut after = None;
         loop {
-            let rows = (self.limit - locks.len()).min(PAGE_SIZE);
+            let rows = (limit - locks.len()).min(PAGE_SIZE);
             if rows == 0 {
                 return Ok(locks);
             }
@@ -129,6 +137,8 @@ impl List {
 impl Show {
     async fn run(self) -> anyhow::Result<()> {
         let lock = self.options.client()?.get_lock(&self.name).await?;
+        print::omitted(lock.holders.len(), lock.holders_total, "holders");
+        print::omitted(lock.queue.len(), lock.queue_total, "waiters");
         if self.options.json {
             return print::json(&lock);
         }

@@ -29,6 +29,7 @@ pub(super) struct Endpoints {
         value_delimiter = ',',
         env = unless_empty("LOCKRING_ENDPOINTS"),
         default_value = DEFAULT_ENDPOINTS,
+        hide_env_values = true,
         help_heading = HEADING
     )]
     pub(super) urls: Vec<String>,
@@ -38,7 +39,7 @@ pub(super) struct Endpoints {
     pub(super) token: Option<String>,
     /// Read the access token from a file; safer than --token, which other local users can see
     #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_TOKEN_FILE"))]
-    #[arg(conflicts_with = "token", help_heading = HEADING)]
+    #[arg(conflicts_with = "token", hide_env_values = true, help_heading = HEADING)]
     pub(super) token_file: Option<PathBuf>,
     /// CA certificate (PEM) used to verify the nodes [default: the system's trusted CAs]
     #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_CACERT"), help_heading = HEADING)]
@@ -49,7 +50,7 @@ pub(super) struct Endpoints {
     pub(super) cert: Option<PathBuf>,
     /// Private key of the client certificate (PEM)
     #[arg(long = "key", value_name = "FILE", env = unless_empty("LOCKRING_KEY"))]
-    #[arg(requires = "cert", help_heading = HEADING)]
+    #[arg(requires = "cert", hide_env_values = true, help_heading = HEADING)]
     pub(super) cert_key: Option<PathBuf>,
 }
 
@@ -151,9 +152,9 @@ fn unless_empty(variable: &'static str) -> Option<&'static str> {
 
 /// Reads a secret from a file, and strips trailing newlines.
 pub(super) fn read_secret(path: &Path, what: &'static str) -> Result<String, Error> {
-    let text = std::fs::read_to_string(path).map_err(|error| {
-        Error::invalid(what, format!("{} cannot be read: {error}", path.display()))
-    })?;
+    // Omit the path, which by mistake may be the secret itself.
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| Error::invalid(what, format!("file cannot be read: {error}")))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 

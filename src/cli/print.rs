@@ -3,25 +3,56 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use anyhow::Context;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::exit::Exit;
 
+/// Whether a write has found that the reader of standard output has exited.
+static HAS_LOST_READER: AtomicBool = AtomicBool::new(false);
+
 /// Prints a line to standard output.
 ///
-/// If the pipe is broken because the reader, such as `head`, has exited, returns an error that
-/// makes the command exit silently with code 0.
+/// If the reader, such as `head`, has exited, the line is discarded. The command continues, so that
+/// it does its work and its exit code reports the result.
 pub(super) fn line(text: impl Display) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
-    write_line(&mut out, text)
-        .and_then(|()| out.flush())
-        .map_err(|error| match error.kind() {
-            io::ErrorKind::BrokenPipe => Exit::silent(0).into(),
-            _ => error.into(),
-        })
+    match write_line(&mut out, text).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            HAS_LOST_READER.store(true, Ordering::Relaxed);
+            Ok(())
+        }
+        result => result.context("cannot write to standard output"),
+    }
+}
+
+/// Fails if a line was discarded. This is for results without which the caller cannot release what
+/// the command has acquired.
+pub(super) fn check_delivered() -> anyhow::Result<()> {
+    let is_lost = HAS_LOST_READER.load(Ordering::Relaxed);
+    anyhow::ensure!(
+        !is_lost,
+        "cannot write to standard output: its reader has exited"
+    );
+    Ok(())
+}
+
+/// Ends a command that would otherwise print forever, with code 0, if its reader has exited.
+pub(super) fn stop_without_reader() -> anyhow::Result<()> {
+    check_delivered().map_err(|_| Exit::silent(0).into())
+}
+
+/// Reports that a list is incomplete, if it has fewer than `total` items.
+pub(super) fn omitted(listed: usize, total: u32, items: &str) {
+    if listed < total as usize {
+        message(format_args!(
+            "only the first {listed} of {total} {items} are listed"
+        ));
+    }
 }
 
 /// Prints a result as one line of JSON.
@@ -88,12 +119,12 @@ pub(super) fn table<const N: usize>(
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [_; N] = std::array::from_fn(|column| width(column).unwrap_or_default());
 
-    for row in &rows {
+    let format_row = |row: &[String; N]| {
         let mut text = String::new();
         for (cell, width) in row.iter().zip(widths) {
             text += &format!("{cell:<width$}  ");
         }
-        line(text.trim_end())?;
-    }
-    Ok(())
+        text.trim_end().to_owned()
+    };
+    line(rows.iter().map(format_row).collect::<Vec<_>>().join("\n"))
 }

@@ -112,6 +112,7 @@ impl RingArgs {
             } else {
                 print_change(&snapshot)?;
             }
+            print::stop_without_reader()?;
             snapshot = view.newer_than(snapshot.epoch()).await;
         }
     }

@@ -122,14 +122,21 @@ impl Open {
             owner: self.owner,
             lock_delay_ms: self.lock_delay.map(duration::to_ms),
         };
-        let opened = self.options.client()?.open_session(&open).await?;
-        self.options.print(&opened, |opened| {
+        let client = self.options.client()?;
+        let opened = client.open_session(&open).await?;
+        let printed = self.options.print(&opened, |opened| {
             let row = [
                 opened.session.to_string(),
                 duration::format_lifetime(opened.ttl_ms),
             ];
             print::table("SESSION  TTL", [row])
-        })
+        });
+        let delivered = printed.and_then(|()| print::check_delivered());
+        if delivered.is_err() {
+            // Nobody has learned the ID. If the request fails, the session holds no lock anyway.
+            let _ = client.close_session(opened.session).await;
+        }
+        delivered
     }
 }
 
@@ -152,6 +159,8 @@ impl Id {
 
     async fn show(self) -> anyhow::Result<()> {
         let session = self.options.client()?.get_session(self.id).await?;
+        print::omitted(session.leases.len(), session.leases_total, "leases");
+        print::omitted(session.waits.len(), session.waits_total, "waits");
         if self.options.json {
             return print::json(&session);
         }

@@ -46,6 +46,7 @@ impl Watch {
                     Ok(notice) => self.print(&notice)?,
                     Err(error) => report_and_wait(&error).await,
                 }
+                print::stop_without_reader()?;
             }
             // Resubscribe even after a rejection, which can be temporary, for example while an
             // access token is being rotated.

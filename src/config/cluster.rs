@@ -81,10 +81,10 @@ pub enum MemberError {
     #[error("id must be at least 1, got 0")]
     ZeroId,
     /// The address for clients is invalid.
-    #[error("api must be http://HOST:PORT or https://HOST:PORT, got {0:?}")]
+    #[error("api must be http://HOST:PORT or https://HOST:PORT, got {:?}", without_user(.0))]
     Api(String),
     /// The address for other nodes is invalid.
-    #[error("peer must be HOST:PORT, got {0:?}")]
+    #[error("peer must be HOST:PORT, got {:?}", without_user(.0))]
     Peer(String),
 }
 
@@ -209,6 +209,13 @@ impl ClusterConfig {
 
 /// Minimum length of the cluster secret. A shorter secret could be found by brute force.
 const SECRET_CHARS_MIN: usize = 16;
+
+/// Hides the user name and password of an address, for an error message.
+fn without_user(address: &str) -> String {
+    address
+        .rsplit_once('@')
+        .map_or_else(|| address.to_owned(), |(_, host)| format!("***@{host}"))
+}
 /// The lower limit for `cluster.election_ms`. With a lower value, followers would mistake a leader
 /// on a loaded host for a dead one.
 const ELECTION_MS_MIN: u64 = 30;

@@ -167,11 +167,13 @@ impl Source {
     fn location<T>(&self, setting: &Setting<T>) -> String {
         match &setting.span {
             None => "command line or environment".to_owned(),
-            Some(span) => {
-                let line = self.lines.partition_point(|start| *start <= span.start);
-                format!("{}:{line}", self.path.display())
-            }
+            Some(span) => format!("{}:{}", self.path.display(), self.line_at(span.start)),
         }
+    }
+
+    /// Returns the number of the line that contains the byte at `offset`.
+    pub(super) fn line_at(&self, offset: usize) -> usize {
+        self.lines.partition_point(|start| *start <= offset)
     }
 
     /// Builds the error for an invalid value. `message` should state the setting's name, the

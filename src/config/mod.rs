@@ -45,12 +45,14 @@ pub enum ConfigError {
         error: std::io::Error,
     },
     /// The file is not valid TOML, or has an unknown setting or a wrong type.
-    #[error("{}: {error}", path.display())]
+    #[error("{}, line {line}: {message}", path.display())]
     Parse {
         /// The path of the file.
         path: PathBuf,
-        /// The parser's error, which includes the line, the column and an excerpt of the file.
-        error: Box<toml::de::Error>,
+        /// The number of the line, starting at 1.
+        line: usize,
+        /// The parser's message. It quotes no value, because any line can contain a secret.
+        message: String,
     },
     /// A setting has an invalid value.
     #[error("{location}: {message}")]
@@ -90,11 +92,13 @@ impl Draft {
     /// # Errors
     /// Fails if the text is not valid TOML, or contains an unknown setting.
     pub fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
+        let source = draft::Source::new(path, text);
         let mut draft: Self = toml::from_str(text).map_err(|error| ConfigError::Parse {
             path: path.to_owned(),
-            error: Box::new(error),
+            line: source.line_at(error.span().unwrap_or_default().start),
+            message: without_value(error.message()),
         })?;
-        draft.source = draft::Source::new(path, text);
+        draft.source = source;
         Ok(draft)
     }
 
@@ -106,6 +110,17 @@ impl Draft {
         let cluster = cluster::resolve(self)?;
         let node = node::resolve(self, &cluster)?;
         Ok(Config { cluster, node })
+    }
+}
+
+/// Removes the value from a message such as `invalid type: string "x", expected a sequence`.
+fn without_value(message: &str) -> String {
+    let quotes_value = ["invalid type:", "invalid value:"]
+        .iter()
+        .any(|it| message.starts_with(it));
+    match message.rsplit_once(", expected ") {
+        Some((_, expected)) if quotes_value => format!("invalid value, expected {expected}"),
+        _ => message.to_owned(),
     }
 }
 

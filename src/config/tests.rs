@@ -166,3 +166,24 @@ fn dial_maps_addresses_to_addresses() {
         "{error}"
     );
 }
+
+#[test]
+fn errors_do_not_contain_secrets() {
+    let secret = "31415926535897932";
+    for line in [
+        format!("secret = x{secret}"),
+        format!("secret = {secret}"),
+        format!("secret = \u{201c}{secret}\u{201d}"),
+        format!("secret = \"{secret}"),
+        format!("secrets = \"{secret}\""),
+        format!("secret = \"{secret}\"\nsecret = \"{secret}\""),
+        format!("election_ms = \"{secret}\""),
+        secret.to_owned(),
+    ] {
+        let message = error(&MINIMAL.replace("[node]", &format!("{line}\n[node]")));
+        assert!(message.starts_with("node.toml, line "), "{message}");
+        assert!(!message.contains(secret), "{message}");
+    }
+    let message = error(&MINIMAL.replacen("http://", &format!("http://user:{secret}@"), 1));
+    assert!(!message.contains(secret), "{message}");
+}

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tracing::Metadata;
-use tracing_subscriber::filter::{ParseError, filter_fn};
+use tracing_subscriber::filter::{LevelFilter, ParseError, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{EnvFilter, Layer, fmt, registry};
@@ -55,6 +55,8 @@ pub struct Telemetry {
 pub enum LoggingError {
     #[error("invalid log filter {filter:?}: {source}")]
     Filter { filter: String, source: ParseError },
+    #[error("unknown log level {0:?}; use error, warn, info, debug or trace")]
+    Level(String),
     #[error("cannot open the audit log {}: {source}", path.display())]
     AuditLog { path: PathBuf, source: io::Error },
     #[error("cannot start logging: {0}")]
@@ -89,7 +91,10 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, LoggingError> {
     // lost connection, and lockring already logs leader and membership changes. Errors from sled
     // affect only the event history, and lockring logs those as well. To enable openraft's logging,
     // use `info,openraft=info`.
-    let directives = format!("openraft=off,sled=off,trace={trace_level},{audit_level}{filter}");
+    // The leading `error` keeps errors visible if the filter names only some modules.
+    let filter = validate_levels(filter)?;
+    let directives =
+        format!("error,openraft=off,sled=off,trace={trace_level},{audit_level}{filter}");
     let filter = EnvFilter::try_new(directives).map_err(|source| LoggingError::Filter {
         filter: filter.to_owned(),
         source,
@@ -141,6 +146,23 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, LoggingError> {
         _audit_log: flush_audit,
         _log: flush,
     })
+}
+
+/// Returns the filter, or the default if it is empty. Refuses a misspelled level, which `EnvFilter`
+/// would take for the name of a module.
+fn validate_levels(filter: &str) -> Result<&str, LoggingError> {
+    let is_unknown = |directive: &&str| {
+        let is_module = directive.contains(['=', ':', '['])
+            || ["lockring", "openraft", "audit"]
+                .iter()
+                .any(|name| directive.starts_with(name));
+        !is_module && directive.parse::<LevelFilter>().is_err()
+    };
+    match filter.split(',').map(str::trim).find(is_unknown) {
+        Some(level) => Err(LoggingError::Level(level.to_owned())),
+        None if filter.trim().is_empty() => Ok("info"),
+        None => Ok(filter),
+    }
 }
 
 /// Opens the audit log for appending. A new file is accessible only to its owner.

@@ -421,7 +421,7 @@ async fn lease_is_reclaimed_released_and_broken_without_its_session() {
         (reclaim.to_owned(), 4),
         (format!("break a --fence {new} --reason test"), 0),
         (reclaim.to_owned(), 0),
-        ("release a --owner ci".to_owned(), 0),
+        ("release a --owner ci".to_owned(), 2),
         ("acquire a --reclaim".to_owned(), 2),
         ("release a --fence 1".to_owned(), 2),
     ] {

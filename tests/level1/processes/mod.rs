@@ -23,6 +23,7 @@ mod migration;
 mod on_call;
 mod once_per;
 mod outage;
+mod output;
 #[cfg(feature = "planted")]
 mod panic;
 mod paused_holder;
