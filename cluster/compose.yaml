@@ -1,7 +1,7 @@
 # A three-node cluster in containers. On the host, the HTTP API is available on ports 7420, 7430 and
 # 7440, and the Redis protocol on ports 7422, 7432 and 7442. To start the cluster, run:
 #
-#   echo "LOCKRING_SECRET=$(openssl rand -hex 32)" > cluster/secret.env
+#   (umask 077 && echo "LOCKRING_SECRET=$(openssl rand -hex 32)" > cluster/secret.env)
 #   docker compose --file cluster/compose.yaml up --build --detach
 #   docker compose --file cluster/compose.yaml exec node-1 lockring cluster init
 #

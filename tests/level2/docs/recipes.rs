@@ -71,14 +71,25 @@ async fn pipeline_can_run_again_but_never_deploys_without_the_lock() {
     snippets::run(blocks, directory.path(), &cluster.endpoints());
 }
 
+const FIRST_BOOT: &str = "echo 1 > boot_id";
+
+/// The guide, with its files in the current directory.
+fn reclaiming_page() -> String {
+    let page = include_str!("../../../docs/guides/reclaiming.md");
+    page.replace("/proc/sys/kernel/random/", "")
+        .replace("/run/lock/", "")
+}
+
 #[tokio::test]
 async fn host_reboots_and_editor_takes_over() {
     let cluster = three_nodes().await;
-    let page = include_str!("../../../docs/guides/reclaiming.md");
-    let page = page.replace("http://127.0.0.1:7420", cluster.api(1).url());
-    let blocks: Vec<_> = snippets::blocks(&page).collect();
+    let page = reclaiming_page().replace("http://127.0.0.1:7420", cluster.api(1).url());
+    let mut blocks: Vec<_> = snippets::blocks(&page).collect();
+    // The script of the previous boot runs late, while the reboot is pending.
+    let reboot = "lockring locks show reboot/web --json | jq -e '.holders[0]'; echo 2 > boot_id";
+    blocks.splice(1..1, [blocks[1], ("sh", reboot)]);
     // The host also boots once without the lock.
-    let before = [("sh", STAND_INS), blocks[1]];
+    let before = [("sh", STAND_INS), ("sh", FIRST_BOOT), blocks[1]];
     let after = [("sh", "lockring locks")];
     let directory = tempfile::tempdir().unwrap();
     let blocks = before.into_iter().chain(blocks).chain(after);
@@ -96,9 +107,14 @@ async fn host_reboots_and_editor_takes_over() {
 /// Runs the script that a host runs after a boot, between two other scripts.
 async fn boot_between(before: &str, after: &str) {
     let cluster = one_node().await;
-    let page = include_str!("../../../docs/guides/reclaiming.md");
-    let after_boot = snippets::blocks(page).nth(1).unwrap();
-    let blocks = [("sh", before), after_boot, ("sh", after)];
+    let page = reclaiming_page();
+    let after_boot = snippets::blocks(&page).nth(1).unwrap();
+    let blocks = [
+        ("sh", FIRST_BOOT),
+        ("sh", before),
+        after_boot,
+        ("sh", after),
+    ];
     let directory = tempfile::tempdir().unwrap();
     snippets::run(blocks.into_iter(), directory.path(), &cluster.endpoints());
 }
@@ -108,7 +124,7 @@ async fn host_that_was_waiting_does_not_block_reboots() {
     let still_waiting = r#"lockring acquire reboot/web --owner other --reclaim --no-expiry
 lockring acquire reboot/web --owner "$(hostname)" --reclaim --no-expiry --wait 1m &
 until lockring locks show reboot/web --json | jq -e '.queue[0]'; do sleep 0.1; done"#;
-    let next_host = "lockring release reboot/web --owner other
+    let next_host = "lockring break reboot/web --reason done
 lockring exec reboot/web --wait 0 -- true";
     boot_between(still_waiting, next_host).await;
 }
