@@ -1,7 +1,7 @@
-/* Loaded with LD_PRELOAD, this library appends a line to the file HEAP_LOG every second. The line has
-   the bytes that the process has allocated and not freed, and the bytes of a planted leak.
+/* Loaded with LD_PRELOAD, this library appends a line to the file HEAP_LOG every second. The line
+   has the bytes that the process has allocated and not freed, and the bytes of a planted leak.
 
-   If HEAP_LEAK is set, the library leaks 288 bytes per second, which is just below 1 MiB per hour. */
+   If HEAP_LEAK is set, the library leaks 288 bytes per second, or just below 1 MiB per hour. */
 
 #include <fcntl.h>
 #include <malloc.h>
