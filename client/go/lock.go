@@ -45,7 +45,7 @@ func newLock(s *session, names []string) (*Lock, error) {
 func (s *session) onCollected() {
 	if s.check() == nil {
 		s.client.cluster.log().Warn("lockring: lock was garbage collected without Unlock; it "+
-			"remains held until the client is closed", "lock", s.state.label)
+			"is renewed until the client is closed", "lock", s.state.label)
 	}
 	// If the lock is lost later, clean up the session, but only after another TTL, so that the
 	// cluster has time to expire the session first.
@@ -140,13 +140,14 @@ func (l *Lock) Unlock() error { return l.release(noPeriod) }
 
 // Complete releases the lock after a successful run of a job that must run only once per period. It
 // is like [Lock.Unlock], except that no client can acquire the lock again until period has passed
-// since the lock was granted. Unless the period is between 1 ms and 366 days, Complete fails and
-// the lock remains held.
+// since the lock was granted. Unless the period is between 1 ms and 366 days, Complete unlocks
+// the lock without a period, and fails.
 //
 // If the job has failed, call Unlock instead, so that the job can be retried.
 func (l *Lock) Complete(period time.Duration) error {
 	if err := periodRange.check(period); err != nil {
-		return fmt.Errorf("lockring: complete %q: %w", l.session.state.label, err)
+		err = fmt.Errorf("lockring: complete %q: %w", l.session.state.label, err)
+		return errors.Join(err, l.Unlock())
 	}
 	return l.release(period)
 }

@@ -412,6 +412,7 @@ class ClientTest(unittest.TestCase):
                 self.assertRaisesRegex(ValueError, name, self.client.lock, "x", **options)
             with self.client.lock("durations", ttl=LONG + 0.0001, timeout=math.inf) as lease:
                 self.assertRaisesRegex(ValueError, "period", lease.complete, value)
+                self.assertEqual(self.client.holders("durations"), [])
         self.assertRaisesRegex(ValueError, "timeout", self.client.lock, "x", timeout=math.nan)
         self.assertRaisesRegex(ValueError, "timeout", Client, timeout=math.nan)
 

@@ -147,19 +147,17 @@ mod enabled {
         let read_pem = |what, pem: &Option<Pem>| match pem {
             None => Ok(None),
             Some(Pem::Bytes(bytes)) => Ok(Some(bytes.clone())),
+            // Omit a path that is by mistake the text of the file, which can contain a key.
             Some(Pem::File(path)) => std::fs::read(path).map(Some).map_err(|error| {
-                Error::invalid(what, format!("{} cannot be read: {error}", path.display()))
+                let path = path.to_string_lossy();
+                let is_secret = what == "client key" || path.contains("-----BEGIN");
+                let file = if is_secret { "file" } else { &path };
+                Error::invalid(what, format!("{file} cannot be read: {error}"))
             }),
         };
         let ca = read_pem("CA certificate", ca)?;
         let cert = read_pem("client certificate", cert)?;
-        // Omit the path, which by mistake may be the key itself.
-        let key = match key {
-            Some(Pem::File(path)) => Some(std::fs::read(path).map_err(|error| {
-                Error::invalid("client key", format!("file cannot be read: {error}"))
-            })?),
-            _ => read_pem("client key", key)?,
-        };
+        let key = read_pem("client key", key)?;
         Ok([ca, cert, key])
     }
 

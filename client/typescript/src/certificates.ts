@@ -1,7 +1,6 @@
 /** Builds the client's TLS context, and reloads the client certificate when its files change. */
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
-import fs from "node:fs";
 import { resolve } from "node:path";
 import { createSecureContext, type SecureContext } from "node:tls";
 
@@ -25,7 +24,7 @@ export function certificateSource(options: ClientOptions): Certificates | undefi
 function followFiles(ca: ClientOptions["ca"], certFile: string, keyFile: string): Certificates {
   let last: { cert: string; key: string; context: SecureContext };
   const load = (): void => {
-    const cert = fs.readFileSync(certFile, "utf8");
+    const cert = readSecret("the file in LOCKRING_CERT", certFile);
     const key = readSecret("the file in LOCKRING_KEY", keyFile);
     if (cert === last?.cert && key === last.key) return;
 

@@ -82,14 +82,21 @@ export class Lock {
    * Releases the lock. During an outage, the release is retried until the lease has ended.
    *
    * Throws a `LockLostError` if the lock had already been lost. Throws an `UnavailableError` if no
-   * node acknowledged the release, in which case the lock becomes free when its TTL expires.
+   * node acknowledged the release, in which case the lock becomes free when its TTL expires. If
+   * `oncePerMs` is invalid, releases the lock without a period, and then throws.
    */
   async release(options: ReleaseOptions = {}): Promise<void> {
     checkOptions(options);
     checkKeys(options, ["oncePerMs"]);
-    const oncePerMs = checkDuration("oncePerMs", options.oncePerMs);
     this.#isWatched = true;
     finalizer.unregister(this);
+    let oncePerMs: number | undefined;
+    try {
+      oncePerMs = checkDuration("oncePerMs", options.oncePerMs);
+    } catch (error) {
+      await this.#session.release(undefined).catch(() => {});
+      throw error;
+    }
     await this.#session.release(oncePerMs);
   }
 

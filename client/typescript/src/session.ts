@@ -274,7 +274,7 @@ export class Session implements Renewable {
     if (signal.aborted) return closeLater();
     signal.addEventListener("abort", closeLater);
     this.#context.warn(
-      `${this.label} was garbage collected; it remains held until the client is closed`,
+      `${this.label} was garbage collected; it is renewed until the client is closed`,
     );
   }
 

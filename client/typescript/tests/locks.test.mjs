@@ -247,15 +247,15 @@ describe("client", { concurrency: true }, () => {
   });
 
   it("rejects durations that are not finite numbers", async () => {
-    const lock = await client.lock("durations", { ttlMs: LONG_MS, waitMs: Infinity });
     for (const ms of [NaN, Infinity, -1, null, "1000"]) {
+      // The lock is free again after each invalid period.
+      const lock = await client.lock("durations", { ttlMs: LONG_MS, waitMs: Infinity });
       for (const name of ["ttlMs", "lockDelayMs", "maxHoldMs"]) {
         await assert.rejects(client.lock("durations", { [name]: ms }), new RegExp(name));
       }
       await assert.rejects(lock.release({ oncePerMs: ms }), /oncePerMs/);
     }
     await assert.rejects(client.lock("durations", { waitMs: NaN }), /waitMs/);
-    await lock.release();
   });
 
   it("rounds fractions of a millisecond up", async () => {

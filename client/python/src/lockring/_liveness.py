@@ -135,6 +135,7 @@ class LivenessFile:
         self._end = 0
 
     def add(self, cluster: str, session: str) -> None:
+        self._forget_if_closed()
         with suppress(OSError):
             if self._descriptor is None:
                 self._descriptor = self._create(cluster)
@@ -144,6 +145,7 @@ class LivenessFile:
             os.pwrite(self._descriptor, f"{session}\n".encode(), offset)
 
     def remove(self, session: str) -> None:
+        self._forget_if_closed()
         offset = self._lines.pop(session, None)
         if offset is None or self._descriptor is None:
             return
@@ -157,13 +159,27 @@ class LivenessFile:
             self._descriptor = None
             self._free = []
 
+    def _forget_if_closed(self) -> None:
+        """If the application has closed the descriptor, its number may now be that of any file."""
+        if self._descriptor is None:
+            return
+        with suppress(OSError):
+            if _first_line(os.fstat(self._descriptor)) == self._identity:
+                return
+        with suppress(OSError):
+            self._path.unlink()
+        self._descriptor = None
+        self._lines = {}
+        self._free = []
+
     def _create(self, cluster: str) -> int:
         self._path = directory() / f"{cluster}-{os.urandom(4).hex()}"
         new = self._path.with_suffix(".new")
         descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            self._end = os.write(descriptor, _first_line(os.fstat(descriptor)) + _process_line())
+            self._identity = _first_line(os.fstat(descriptor))
+            self._end = os.write(descriptor, self._identity + _process_line())
             # Publish the file now that it is locked.
             new.rename(self._path)
         except OSError:

@@ -25,7 +25,7 @@ class Lease:
     it.
 
     Any thread or task can use a lease. If you discard the result of `Lock.acquire` without
-    releasing it, the lock stays held until the client is closed.
+    releasing it, the lock is renewed until the client is closed.
     """
 
     def __init__(self, acquisition: Acquisition) -> None:
@@ -79,11 +79,16 @@ class Lease:
         granted. If the job has failed, call `release` instead, so that the job can be retried
         immediately.
 
-        Raises `ValueError`, and keeps the lock, unless `period` is between 1 ms and 366 days.
-        Raises `LockLost` if the lease had already ended. After any error but `ValueError`, the
-        lease is no longer valid, and the job may run again within the period.
+        Raises `ValueError` unless `period` is between 1 ms and 366 days, and `LockLost` if the
+        lease had already ended. After any error, the lease is no longer valid, and the job may run
+        again within the period.
         """
-        if call := self._acquisition.release(milliseconds(PERIOD.check(period))):
+        try:
+            PERIOD.check(period)
+        except ValueError:
+            self.release()
+            raise
+        if call := self._acquisition.release(milliseconds(period)):
             call.result()
 
     def __copy__(self) -> "Lease":

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
 from urllib.parse import quote
 
 from ._background import Notice, completes_within, run
+from ._durations import check_timeout
 from ._errors import Closed, Error, NotServed, Refused, SlotsLost, Stalled
 from ._session import Session, SessionKind, SessionSettings
 from ._slots import SLOTS, Key, Slot, Slots, Table, slot_of
@@ -195,6 +196,8 @@ class Member:
         continues in the background. Raises `SlotsLost`, `Stalled` or `Closed` if the member leaves
         before the handoff is complete.
         """
+        if timeout is not None:
+            check_timeout("timeout", timeout)
         with self._changed:
             self._wants_drain = True
             self._changed.notify_all()

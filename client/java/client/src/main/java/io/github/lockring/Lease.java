@@ -10,6 +10,7 @@ import java.util.Objects;
 import java.util.OptionalInt;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Consumer;
 
 /**
  * A handle for one or more acquired locks. The client renews the lease in the background until the
@@ -159,6 +160,14 @@ public final class Lease implements AutoCloseable {
   }
 
   /**
+   * Calls {@code action} with the reason when {@link #lost()} completes, in a task of its own. The
+   * callbacks of that future therefore cannot delay the action.
+   */
+  public void whenLost(Consumer<String> action) {
+    session.lost.thenAcceptAsync(action, Threads.NOTICES);
+  }
+
+  /**
    * Returns a future that completes when the client learns that an operator has revoked the lease.
    * When that happens, finish your work and close the lease. All callers share the same future, as
    * described for {@link #lost()}.
@@ -220,10 +229,17 @@ public final class Lease implements AutoCloseable {
    * @param period the length of the period, from 1 ms to 366 days
    * @throws LockringException if the lease was lost, or if the cluster did not acknowledge the
    *     period within 10 s; the job may then run again
+   * @throws IllegalArgumentException if the period is invalid; the lease is closed without one
    * @throws IllegalStateException if the lease is closed
    */
   public void complete(Duration period) {
-    LockRequest.checkRange("the period", period, Duration.ofMillis(1), Duration.ofDays(366));
+    try {
+      LockRequest.checkRange("the period", period, Duration.ofMillis(1), Duration.ofDays(366));
+    } catch (IllegalArgumentException e) {
+      try (this) {
+        throw e;
+      }
+    }
     if (isClosed.getAndSet(true)) {
       throw closed();
     }

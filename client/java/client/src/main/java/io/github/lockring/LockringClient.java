@@ -213,13 +213,13 @@ public final class LockringClient implements AutoCloseable {
             future.completeExceptionally(error);
             return;
           }
-          var lease = granted.map(session -> new Lease(sessions, session, request));
           try {
+            var lease = granted.map(session -> new Lease(sessions, session, request));
             // If the caller has cancelled the future or timed out, nobody would close the lease.
             if (!future.complete(convert.apply(lease, acquisition))) {
               lease.ifPresent(Lease::closeAsync);
             }
-          } catch (LockTimeoutException e) {
+          } catch (LockTimeoutException | IllegalStateException e) {
             future.completeExceptionally(e);
           }
         },

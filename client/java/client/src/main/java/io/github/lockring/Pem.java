@@ -2,6 +2,7 @@ package io.github.lockring;
 
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
+import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
@@ -75,7 +76,10 @@ record Pem(Path ca, Path certificate, Path key) {
     }
 
     private void load() throws IOException, GeneralSecurityException {
-      byte[] newCertificate = Files.readAllBytes(certificate);
+      // The file of the certificate can also contain the key.
+      byte[] newCertificate =
+          Token.readSecret("the file in LOCKRING_CERT", certificate)
+              .getBytes(StandardCharsets.UTF_8);
       String newKey = Token.readSecret("the file in LOCKRING_KEY", key);
       if (Arrays.equals(newCertificate, lastCertificate) && newKey.equals(lastKey)) {
         return;

@@ -78,6 +78,7 @@ final class Session {
    * client.
    */
   private volatile WeakReference<Lease> handle;
+  private boolean isDiscarded;
 
   private boolean hasWarned;
 
@@ -267,8 +268,17 @@ final class Session {
     return state == State.LOST && handle != null;
   }
 
+  /** Returns whether the closing client may end this session, which then gets no lease. */
+  synchronized boolean tryDiscard() {
+    isDiscarded = !awaitsRelease();
+    return isDiscarded;
+  }
+
   /** Records the lease that the application holds, in order to detect its garbage collection. */
-  void attach(Lease lease) {
+  synchronized void attach(Lease lease) {
+    if (isDiscarded) {
+      throw LockringClient.closed();
+    }
     handle = new WeakReference<>(lease);
   }
 
@@ -280,7 +290,7 @@ final class Session {
     if (state == State.VALID && isCollected() && !hasWarned) {
       hasWarned = true;
       Threads.warn(
-          "the Lease on %s was garbage collected; the lock remains held until the client is closed"
+          "the Lease on %s was garbage collected; the lock is renewed until the client is closed"
               .formatted(String.join(", ", fences.keySet())));
     }
   }

@@ -164,7 +164,7 @@ final class Sessions {
     for (var session : all) {
       session.lose("the client is closed");
       // The holder of a lease may still be working, so its session must stay in the cluster.
-      if (!session.awaitsRelease()) {
+      if (session.tryDiscard()) {
         discard(session);
       }
     }

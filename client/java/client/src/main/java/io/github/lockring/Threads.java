@@ -31,7 +31,7 @@ final class Threads {
   /**
    * Notifies the application of losses and revocations. The pool is unbounded, so that no task
    * waits behind a blocked task. A callback can block, and so can {@link Thread#interrupt}, which
-   * closes the channel on which the target thread is blocked. Each lease submits at most three
+   * closes the channel on which the target thread is blocked. Each lease submits only a few
    * tasks.
    */
   static final Executor NOTICES = retrying(poolWithoutQueue("notice", Integer.MAX_VALUE));

@@ -97,14 +97,14 @@ public final class LockringLockProvider implements LockProvider {
       super(job);
       this.lease = lease;
       locksOfThread.push(this);
-      lease.lost().thenAccept(this::onLoss);
+      lease.whenLost(this::onLoss);
     }
 
     /** ShedLock lets a job continue after {@code lockAtMostFor}, so that is no reason to stop. */
     private synchronized void onLoss(String reason) {
       // The client reports the maximum hold time slightly early, to allow for clock drift.
       mustStop =
-          !reason.contains("maximum hold time")
+          !reason.equals("the lease reached its maximum hold time")
               && System.nanoTime() - grantedAt < lockConfiguration.getLockAtMostFor().toNanos();
       interruptIfLost();
     }
