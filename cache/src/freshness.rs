@@ -3,6 +3,7 @@
 //!
 //! The cache uses no heuristic lifetime: a response that states none does not expire.
 
+use std::num::IntErrorKind;
 use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, HeaderName, header};
@@ -43,7 +44,7 @@ impl Freshness {
             .or_else(|| shortest(&directives, "max-age="))
             .or_else(|| until_expires(headers, now));
         let ttl_ms = lifetime.map_or(u64::MAX, |lifetime| {
-            let remaining = lifetime.saturating_sub(age(headers));
+            let remaining = lifetime.saturating_sub(age(headers, now));
             u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX)
         });
         Self {
@@ -66,19 +67,28 @@ fn shortest(directives: &[String], prefix: &str) -> Option<Duration> {
 /// The lifetime that `Expires` states, measured on the origin's clock if there is a `Date`. A
 /// malformed date, such as `0`, is in the past.
 fn until_expires(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
-    let date = |name| httpdate::parse_http_date(text(headers, name)?).ok();
-    let sent = date(header::DATE).unwrap_or(now);
-    let lifetime = date(header::EXPIRES).and_then(|expires| expires.duration_since(sent).ok());
+    let sent = date(headers, header::DATE).unwrap_or(now);
+    let lifetime =
+        date(headers, header::EXPIRES).and_then(|expires| expires.duration_since(sent).ok());
     headers
         .contains_key(header::EXPIRES)
         .then(|| lifetime.unwrap_or_default())
 }
 
-/// The time that the response has spent in other caches. A malformed `Age` is ignored.
-fn age(headers: &HeaderMap) -> Duration {
+/// The age of the response, in whole seconds: the longer of `Age` and the time since `Date`. A
+/// malformed `Age` is ignored.
+fn age(headers: &HeaderMap, now: SystemTime) -> Duration {
     let first = text(headers, header::AGE).and_then(|list| list.split(',').next());
-    let seconds = first.and_then(|seconds| seconds.trim().parse().ok());
-    Duration::from_secs(seconds.unwrap_or(0))
+    let stated = match first.unwrap_or_default().trim().parse::<u64>() {
+        Err(error) if *error.kind() == IntErrorKind::PosOverflow => u64::MAX,
+        parsed => parsed.unwrap_or(0),
+    };
+    let apparent = date(headers, header::DATE).and_then(|sent| now.duration_since(sent).ok());
+    Duration::from_secs(stated.max(apparent.unwrap_or_default().as_secs()))
+}
+
+fn date(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
+    httpdate::parse_http_date(text(headers, name)?).ok()
 }
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
@@ -121,10 +131,12 @@ mod tests {
             ("expires: 0", 0),
             ("expires: 0|max-age=60", 60_000),
             (
-                "expires: Thu, 01 Jan 2026 00:01:00 GMT|\
-                 date: Thu, 01 Jan 2026 00:00:00 GMT|age: 10",
-                50_000,
+                "expires: Fri, 01 Jan 2027 00:01:00 GMT|\
+                 date: Thu, 31 Dec 2026 23:59:50 GMT|age: 30",
+                40_000,
             ),
+            ("max-age=60|date: Thu, 01 Jan 2026 00:00:00 GMT", 0),
+            ("max-age=60|age: 99999999999999999999", 0),
         ] {
             assert_eq!(freshness(lines).ttl_ms, expected_ms, "{lines}");
         }

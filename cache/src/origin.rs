@@ -50,7 +50,7 @@ pub enum OriginUrlError {
     Scheme { url: String },
     #[error("--origin must include a host, got {url}")]
     NoHost { url: String },
-    #[error("--origin must not contain a user name, a query or a fragment")]
+    #[error("--origin must not contain a user name, a query or a fragment (@, ? or #)")]
     UnsupportedComponent,
 }
 
@@ -119,12 +119,7 @@ impl Origin {
     /// Parses a URL such as `http://host:port/path`.
     pub(crate) fn parse(url: &str) -> Result<Self, OriginUrlError> {
         // This check comes first, because the other errors quote the URL.
-        let authority = url
-            .split('/')
-            .nth(2)
-            .filter(|_| url.contains("://"))
-            .unwrap_or(url);
-        if authority.contains('@') || url.contains(['?', '#']) {
+        if url.contains(['@', '?', '#']) {
             return Err(OriginUrlError::UnsupportedComponent);
         }
         let uri = url
@@ -368,6 +363,7 @@ mod tests {
             "http://user:password@127.0.0.1/values",
             "https://user:password@127.0.0.1/values",
             "user:password@127.0.0.1",
+            "http://user:password/x@127.0.0.1",
         ] {
             let error = Origin::parse(rejected).unwrap_err().to_string();
             assert!(!error.contains("password"), "{error}");

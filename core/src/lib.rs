@@ -124,10 +124,12 @@
 //!    binary encoding.
 //! 2. `outcome`, `event`, `view` and `violation`: the output of the state machine.
 //! 3. `session`, `lock`, `dedup`, `ring`, `deadlines`, `downtime` and `usage`: the tables. Most
-//! tables are built on the copy-on-write map in `paged`. 4. `machine`: the state, and the logic
-//! that multiple operations share. 5. `command`: the input of the state machine, and the
-//! implementation of each operation. 6. `apply`: applying a log entry. 7. `snapshot`, `digest` and
-//! `audit`: encoding the state, comparing it between replicas, and checking its invariants.
+//!    tables are built on the copy-on-write map in `paged`.
+//! 4. `machine`: the state, and the logic that multiple operations share.
+//! 5. `command`: the input of the state machine, and the implementation of each operation.
+//! 6. `apply`: applying a log entry.
+//! 7. `snapshot`, `digest` and `audit`: encoding the state, comparing it between replicas, and
+//!    checking its invariants.
 
 #![cfg_attr(not(feature = "openapi"), no_std)]
 #![cfg_attr(not(test), warn(clippy::disallowed_types))]

@@ -72,7 +72,7 @@ pub(super) struct Acquire {
     /// `lockring release --owner`.
     ///
     /// If two commands with the same owner run at the same time, either one can end up with the
-    /// lock. A command that was stopped never takes the lock from a later one.
+    /// lock. Stop the earlier command first.
     #[arg(long, requires = "owner", conflicts_with_all = ["session", "shared", "permits"])]
     reclaim: bool,
     #[command(flatten)]
@@ -132,11 +132,15 @@ impl Acquire {
         };
 
         // Nobody has learned the ID of a new session, so nobody could release its lock. An existing
-        // session may have held the lock before this command, and may be using it.
-        if self.session.is_none() && client.close_session(session).await.is_ok() {
+        // session or a reclaiming owner may have held the lock before, and may be using it.
+        let is_new = self.session.is_none() && !self.reclaim;
+        if is_new && client.close_session(session).await.is_ok() {
             anyhow::bail!("{error:#}; {name} was released again");
         }
-        anyhow::bail!("{error:#}; {name} is still held. {advice}")
+        anyhow::bail!(
+            "{error:#}; session {} still holds {name}. {advice}",
+            session.short()
+        )
     }
 
     async fn acquire_all(self) -> anyhow::Result<()> {

@@ -148,11 +148,11 @@ fn create_partial(path: &Path) -> anyhow::Result<File> {
     // Delete what an interrupted download has left. Writing to that file would keep its owner, its
     // mode and its other links.
     if fs::symlink_metadata(path).is_ok_and(|leftover| leftover.is_file()) {
-        let leftover = OpenOptions::new()
-            .write(true)
-            .open(path)
-            .with_context(cannot_write)?;
-        lock_partial(&leftover, path)?;
+        // Another user's file cannot be opened, but can be deleted.
+        let leftover = OpenOptions::new().write(true).open(path).ok();
+        if let Some(leftover) = &leftover {
+            lock_partial(leftover, path)?;
+        }
         fs::remove_file(path).with_context(cannot_write)?;
     }
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::exit::Exit;
 use super::options::{Endpoints, read_secret};
 use super::{duration, print};
+use crate::config::is_pem_text;
 use crate::server::{self, Logging, Shutdown, ShutdownReason};
 
 /// Run a cache node that speaks the Redis protocol
@@ -97,7 +98,7 @@ pub(super) struct Cache {
     tls_certificate: Option<PathBuf>,
     /// Private key of the TLS certificate (PEM)
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_KEY")]
-    #[arg(requires = "tls_certificate")]
+    #[arg(requires = "tls_certificate", hide_env_values = true)]
     tls_key: Option<PathBuf>,
     /// CA certificate (PEM) used to verify the other cache nodes
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_CA")]
@@ -201,6 +202,12 @@ impl Cache {
         };
         let tls = match (self.tls_certificate, self.tls_key, self.tls_ca) {
             (Some(certificate), Some(key), Some(ca)) => {
+                if [&certificate, &key, &ca]
+                    .into_iter()
+                    .any(|path| is_pem_text(path))
+                {
+                    return Err(Exit::usage("the TLS options take paths, not PEM text").into());
+                }
                 let tls = Tls::load(&certificate, &key, &ca).map_err(Exit::usage)?;
                 Some(tls.with_shared_name(self.tls_name))
             }

@@ -68,6 +68,7 @@ pub(super) struct Serve {
     ///
     /// If the node cannot send traces, it logs a warning and continues.
     #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
+    #[arg(hide_env_values = true)]
     otlp: Option<String>,
     /// Shut down when standard input closes, which happens when the parent process exits
     #[arg(long, hide = true)]

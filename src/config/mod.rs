@@ -107,10 +107,27 @@ impl Draft {
     /// # Errors
     /// Returns an error for the first setting that is missing or invalid.
     pub fn resolve(&self) -> Result<Config, ConfigError> {
+        if let Some(tls) = &self.tls {
+            let files = &tls.value;
+            if [&files.certificate, &files.key, &files.ca]
+                .into_iter()
+                .any(|path| is_pem_text(path))
+            {
+                let message = "the settings in [tls] take paths, not PEM text".to_owned();
+                return Err(self.source.invalid(tls, message));
+            }
+        }
         let cluster = cluster::resolve(self)?;
         let node = node::resolve(self, &cluster)?;
         Ok(Config { cluster, node })
     }
+}
+
+/// Whether a path is by mistake the text of a PEM file. An error that quotes such a path could
+/// reveal a private key.
+#[must_use]
+pub fn is_pem_text(path: &Path) -> bool {
+    path.to_string_lossy().contains("-----BEGIN")
 }
 
 /// Removes the value from a message such as `invalid type: string "x", expected a sequence`.

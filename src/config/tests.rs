@@ -184,6 +184,9 @@ fn errors_do_not_contain_secrets() {
         assert!(message.starts_with("node.toml, line "), "{message}");
         assert!(!message.contains(secret), "{message}");
     }
+    let tls = format!("[tls]\ncertificate = 'a'\nca = 'a'\nkey = '-----BEGIN KEY-----{secret}'");
+    let message = error(&format!("{MINIMAL}\n{tls}"));
+    assert!(!message.contains(secret), "{message}");
     let message = error(&MINIMAL.replacen("http://", &format!("http://user:{secret}@"), 1));
     assert!(!message.contains(secret), "{message}");
 }

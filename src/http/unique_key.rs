@@ -16,10 +16,10 @@ use super::error::ApiError;
 const KEY_BYTES_MIN: usize = 16;
 /// In these patterns, `d` stands for a decimal digit, and `x` for a hexadecimal digit.
 const DATE: &str = "20dd-dd-dd";
-const UUIDS: [&str; 2] = [
-    "xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx",
-    "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx",
-];
+const UUID: &str = "xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx";
+/// The length of a UUID without hyphens. A longer run of digits is a hash, such as that of a
+/// commit.
+const UUID_DIGITS: usize = 32;
 
 /// Extracts the `Idempotency-Key` if it is not suitable for opening a session.
 pub(super) struct GuessableKey(Option<String>);
@@ -51,8 +51,11 @@ impl<S: Sync> FromRequestParts<S> for GuessableKey {
 }
 
 fn is_guessable(key: &[u8]) -> bool {
-    key.len() < KEY_BYTES_MIN
-        || (contains(key, DATE) && !UUIDS.iter().any(|uuid| contains(key, uuid)))
+    let has_uuid = || {
+        let mut runs = key.split(|byte| !byte.is_ascii_hexdigit());
+        contains(key, UUID) || runs.any(|digits| digits.len() == UUID_DIGITS)
+    };
+    key.len() < KEY_BYTES_MIN || (contains(key, DATE) && !has_uuid())
 }
 
 fn contains(key: &[u8], pattern: &str) -> bool {
@@ -79,6 +82,7 @@ mod tests {
             "123456789012345",
             "deploy-2027-01-05",
             "2027-01-05T02:00:00Z/job",
+            "deploy-2027-01-05-3f786850e387550fdab836ed7e6dc881de23001b",
         ] {
             assert!(is_guessable(key.as_bytes()), "{key}");
         }

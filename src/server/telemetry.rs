@@ -161,6 +161,8 @@ fn validate_levels(filter: &str) -> Result<&str, LoggingError> {
     match filter.split(',').map(str::trim).find(is_unknown) {
         Some(level) => Err(LoggingError::Level(level.to_owned())),
         None if filter.trim().is_empty() => Ok("info"),
+        // A process must be able to say why it has failed.
+        None if filter.trim().eq_ignore_ascii_case("off") => Ok("error"),
         None => Ok(filter),
     }
 }

@@ -32,14 +32,16 @@ impl Machine {
     /// Whether downtime before `term` may still have to be counted toward a pending period.
     #[must_use]
     pub fn has_uncounted_downtime(&self, term: u64) -> bool {
-        self.level >= level::MAJORITY_CLOCK && self.deadlines.has_periods() && self.is_new(term)
+        self.level >= level::MAJORITY_CLOCK
+            && self.deadlines.has_periods()
+            && !self.has_read_clocks(term)
     }
 
     /// Handles the reading of the current entry.
     pub(crate) fn read_majority_clock(&mut self, clock: MajorityClock) {
         let term = self.stamp.term;
         let fence = self.fence_counter.last();
-        if self.is_new(term) && !planted::is(Plant::NoFenceFloor) {
+        if !self.has_read_clocks(term) && !planted::is(Plant::NoFenceFloor) {
             self.fence_counter = FenceCounter::at(fence.max(fence_floor(clock.earliest_ms)));
         }
 
@@ -55,9 +57,10 @@ impl Machine {
         self.downtime.as_ref().map_or(0, |it| it.total_ms)
     }
 
-    /// Whether the clocks have not been read in `term` yet.
-    fn is_new(&self, term: u64) -> bool {
-        self.downtime.as_ref().is_none_or(|it| it.term != term)
+    /// Whether an entry of `term` has included the time of a majority.
+    #[must_use]
+    pub fn has_read_clocks(&self, term: u64) -> bool {
+        self.downtime.as_ref().is_some_and(|it| it.term == term)
     }
 }
 

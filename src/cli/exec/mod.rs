@@ -129,7 +129,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// is killed before another client can acquire the lock, even if exec itself is stopped or killed.
 ///
 /// The command can still outlive the lock after a pause of the whole host, after `lockring break`,
-/// or if it does its work through `sudo`, `ssh` or a container. If both exec and its internal
+/// or if it does its work through `sudo`, `su`, `ssh` or a container. If both exec and its internal
 /// process `lock-supervisor` are killed, the command dies, but processes that it has started keep
 /// running.
 ///
@@ -147,7 +147,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// If the command exits on its own and leaves processes running, exec holds the lock for up to 3s
 /// to let them finish. It then kills them, and the run has failed. A script must therefore `wait`
 /// for background processes that take longer, including process substitutions such as `>(...)`. A
-/// daemon that has called `setsid` is also killed, but does not fail the run.
+/// daemon that has called `setsid` is also killed, but does not fail the run. `su -c` and `runuser
+/// -c` call `setsid` too, so run exec inside of them.
 ///
 /// SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1 and SIGUSR2 are forwarded to the command. If exec
 /// ignores a signal, such as SIGHUP under `nohup`, the command ignores it too. If the command dies

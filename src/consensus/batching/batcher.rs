@@ -352,10 +352,19 @@ impl Writer {
         let level = self.applied.next_level();
         let needs_clock = level >= level::MAJORITY_CLOCK
             && self.applied.machine.read().needs_majority_clock(stamp);
+        let majority_clock = needs_clock.then(|| self.majority_clock()).flatten();
+        // The majority was lost just now. No token may be issued before the floor has been applied.
+        if needs_clock
+            && majority_clock.is_none()
+            && !self.applied.machine.read().has_read_clocks(term)
+        {
+            fail_all(callers, CommitError::NoEffect);
+            return None;
+        }
         let proposal = EncodedEntry::new(Entry {
             stamp,
             level,
-            majority_clock: needs_clock.then(|| self.majority_clock()).flatten(),
+            majority_clock,
             idempotency_window: self.settings.idempotency_window,
             stored_bytes_max: self.settings.stored_bytes_max,
             commands,

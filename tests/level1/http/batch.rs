@@ -25,7 +25,8 @@ async fn each_request_of_a_batch_has_its_own_response() {
     let (holder, fence) = node.hold("held").await;
     let acquire = |lock: &str| {
         let path = format!("/v1/locks/{lock}/acquire");
-        json!({ "path": path, "idempotency_key": format!("{lock:-<16}"), "body": { "session": session } })
+        let key = format!("{lock:-<16}");
+        json!({ "path": path, "idempotency_key": key, "body": { "session": session } })
     };
     let wrong_fence = json!({ "session": holder, "fence": fence + 100 });
     let requests = json!([
@@ -62,7 +63,8 @@ async fn wait_of_a_batch_is_continued_by_a_single_request() {
     let node = Node::alone().await;
     let (holder, fence) = node.hold("l").await;
     let path = "/v1/locks/l/acquire";
-    let request = json!({ "path": path, "idempotency_key": "k---------------", "body": { "wait_ms": 20_000 } });
+    let key = format!("{:-<16}", "k");
+    let request = json!({ "path": path, "idempotency_key": key, "body": { "wait_ms": 20_000 } });
     let without_key = json!({ "path": path, "body": { "wait_ms": 20_000 } });
     let responses = send(&node, json!([request, without_key])).await;
     assert_eq!(responses[0]["status"], 202);

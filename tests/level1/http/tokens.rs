@@ -244,9 +244,9 @@ async fn owner_label_gives_no_access_to_the_lease_of_another_token() {
         call(&node, token, "POST", &path, body).await
     };
     let reclaim = || json!({"owner": "ci", "reclaim": true, "ttl_ms": 3_600_000});
-    let release = || json!({"owner": "ci"});
 
-    post("a", "acquire", reclaim()).await.success(200);
+    let granted = post("a", "acquire", reclaim()).await.success(200);
+    let release = || json!({"owner": "ci", "fence": granted["fence"]});
     post("other", "acquire", reclaim())
         .await
         .problem(409, "held");

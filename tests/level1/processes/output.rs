@@ -30,7 +30,7 @@ async fn command_that_cannot_print_its_result_leaves_nothing_behind() {
     for output in [closed_pipe, full_disk] {
         for arguments in [
             "acquire a --no-expiry",
-            "acquire a --no-expiry --json --owner ci --reclaim",
+            "acquire a --no-expiry --json",
             "session open --no-expiry",
             "election campaign a --ttl 1h",
         ] {
@@ -40,6 +40,15 @@ async fn command_that_cannot_print_its_result_leaves_nothing_behind() {
             assert_eq!(locks["locks"], json!([]), "{arguments}");
         }
     }
+}
+
+#[tokio::test]
+async fn reclaim_that_cannot_print_its_result_does_not_free_the_earlier_lease() {
+    let cluster = one_node().await;
+    let reclaim = "acquire a --no-expiry --owner host --reclaim";
+    assert!(run_into(&cluster, reclaim, Stdio::null()).status.success());
+    assert!(!run_into(&cluster, reclaim, full_disk()).status.success());
+    assert!(Caller::of(&cluster).held_fence("a").await.is_some());
 }
 
 #[tokio::test]
@@ -90,6 +99,7 @@ async fn log_filter_does_not_hide_why_a_node_cannot_start() {
     for (filter, expected) in [
         ("warning", "unknown log level"),
         ("", "in use"),
+        ("off", "in use"),
         ("lockring::consensus=debug", "in use"),
     ] {
         let mut second = lockring_command();

@@ -5,8 +5,8 @@
 
 use std::sync::atomic::Ordering;
 
+use lockring_core::Machine;
 use lockring_core::limits::{NUMBERS_PER_SECOND, NUMBERS_SINCE_S};
-use lockring_core::{ClusterTime, Machine, Stamp};
 
 use crate::world::World;
 
@@ -52,14 +52,9 @@ impl WallClocks {
         }
 
         let (term, began_ms) = self.term;
-        let has_read_clocks = !machine.needs_majority_clock(Stamp {
-            term,
-            at: ClusterTime(0),
-            wall_ms: 0,
-        });
         let ms = (date_ms + began_ms - READING_LAG_MS_MAX).saturating_sub(NUMBERS_SINCE_S * 1_000);
         let floor = ms / 1_000 * NUMBERS_PER_SECOND;
-        if has_read_clocks && machine.highest_fence() < floor {
+        if machine.has_read_clocks(term) && machine.highest_fence() < floor {
             return Err(format!(
                 "fencing tokens never repeat: term {term} continues at {}, below {floor}",
                 machine.highest_fence()
