@@ -16,6 +16,12 @@ use crate::wait::wait_for;
 /// The timeout for the cluster to accept a replacement node.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Overwrites the files in place, because a node would recognize new files as a copy. Then deletes
+/// the files that are newer than the snapshot.
+const RESTORE: &str = r#"cp -a "$2/." "$1" &&
+    (cd "$1" && find . -type f) | while read -r file; do [ -e "$2/$file" ] || rm "$1/$file"; done &&
+    rm -r "$2""#;
+
 impl Injector<'_> {
     /// Lets a bare majority commit writes for `duration`. Then rolls one of its nodes back, and
     /// lets that node form a majority with the nodes that have missed the writes.
@@ -32,13 +38,7 @@ impl Injector<'_> {
             target.cluster().kill(*id)?;
         }
         target.cluster().kill(victim)?;
-        // Hard links keep the inodes, by which a node would recognize a copy.
-        run(
-            r#"cp -a "$1" "$2.data" && cp -al "$1" "$2""#,
-            &dir,
-            &snapshot,
-        )
-        .await?;
+        run(r#"cp -a "$1" "$2""#, &dir, &snapshot).await?;
         target.cluster().restart(victim)?;
         sleep(duration).await;
 
@@ -46,9 +46,7 @@ impl Injector<'_> {
         for id in lost.iter().chain([&victim]) {
             target.cluster().kill(*id)?;
         }
-        let restore = r#"cp -a "$2.data/." "$2" && rm -r "$1"/* "$2.data" &&
-            mv "$2"/* "$1" && rmdir "$2""#;
-        run(restore, &dir, &snapshot).await?;
+        run(RESTORE, &dir, &snapshot).await?;
         let survivors: Vec<_> = behind.iter().copied().chain([victim]).collect();
         for id in &survivors {
             target.cluster().restart(*id)?;
