@@ -148,11 +148,14 @@ fn create_partial(path: &Path) -> anyhow::Result<File> {
     // Delete what an interrupted download has left. Writing to that file would keep its owner, its
     // mode and its other links.
     if fs::symlink_metadata(path).is_ok_and(|leftover| leftover.is_file()) {
-        // Another user's file cannot be opened, but can be deleted.
-        let leftover = OpenOptions::new().write(true).open(path).ok();
-        if let Some(leftover) = &leftover {
-            lock_partial(leftover, path)?;
-        }
+        // A file that cannot be opened may be in use by another user's backup.
+        let leftover = OpenOptions::new().write(true).open(path).with_context(|| {
+            format!(
+                "cannot open {}; delete it unless a backup is running",
+                path.display()
+            )
+        })?;
+        lock_partial(&leftover, path)?;
         fs::remove_file(path).with_context(cannot_write)?;
     }
 

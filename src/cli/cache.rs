@@ -95,10 +95,15 @@ pub(super) struct Cache {
     /// all cache nodes of a ring or on none. The --metrics address does not use TLS.
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_CERTIFICATE")]
     #[arg(requires_all = ["tls_key", "tls_ca"])]
+    #[arg(hide_env_values = true, allow_hyphen_values = true)]
     tls_certificate: Option<PathBuf>,
     /// Private key of the TLS certificate (PEM)
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_KEY")]
-    #[arg(requires = "tls_certificate", hide_env_values = true)]
+    #[arg(
+        requires = "tls_certificate",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
     tls_key: Option<PathBuf>,
     /// CA certificate (PEM) used to verify the other cache nodes
     #[arg(long, value_name = "FILE", env = "LOCKRING_CACHE_TLS_CA")]

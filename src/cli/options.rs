@@ -46,11 +46,17 @@ pub(super) struct Endpoints {
     pub(super) cacert: Option<PathBuf>,
     /// Client certificate (PEM) to authenticate with, instead of an access token
     #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_CERT"), help_heading = HEADING)]
-    #[arg(requires = "cert_key")]
+    #[arg(
+        requires = "cert_key",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
     pub(super) cert: Option<PathBuf>,
     /// Private key of the client certificate (PEM)
     #[arg(long = "key", value_name = "FILE", env = unless_empty("LOCKRING_KEY"))]
     #[arg(requires = "cert", hide_env_values = true, help_heading = HEADING)]
+    // clap would otherwise quote a key that is given as text, which starts with hyphens.
+    #[arg(allow_hyphen_values = true)]
     pub(super) cert_key: Option<PathBuf>,
 }
 

@@ -150,21 +150,27 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, LoggingError> {
 
 /// Returns the filter, or the default if it is empty. Refuses a misspelled level, which `EnvFilter`
 /// would take for the name of a module.
-fn validate_levels(filter: &str) -> Result<&str, LoggingError> {
-    let is_unknown = |directive: &&str| {
+fn validate_levels(filter: &str) -> Result<String, LoggingError> {
+    if filter.trim().is_empty() {
+        return Ok("info".to_owned());
+    }
+    let validate = |directive: &str| {
         let is_module = directive.contains(['=', ':', '['])
             || ["lockring", "openraft", "audit"]
                 .iter()
                 .any(|name| directive.starts_with(name));
-        !is_module && directive.parse::<LevelFilter>().is_err()
+        match directive.parse::<LevelFilter>() {
+            // A process must be able to say why it has failed.
+            Ok(level) => Ok(level.max(LevelFilter::ERROR).to_string()),
+            Err(_) if is_module => Ok(directive.to_owned()),
+            Err(_) => Err(LoggingError::Level(directive.to_owned())),
+        }
     };
-    match filter.split(',').map(str::trim).find(is_unknown) {
-        Some(level) => Err(LoggingError::Level(level.to_owned())),
-        None if filter.trim().is_empty() => Ok("info"),
-        // A process must be able to say why it has failed.
-        None if filter.trim().eq_ignore_ascii_case("off") => Ok("error"),
-        None => Ok(filter),
-    }
+    let directives = filter.split(',').map(str::trim).filter(|it| !it.is_empty());
+    Ok(directives
+        .map(validate)
+        .collect::<Result<Vec<_>, _>>()?
+        .join(","))
 }
 
 /// Opens the audit log for appending. A new file is accessible only to its owner.

@@ -83,15 +83,15 @@ export class Lock {
    *
    * Throws a `LockLostError` if the lock had already been lost. Throws an `UnavailableError` if no
    * node acknowledged the release, in which case the lock becomes free when its TTL expires. If
-   * `oncePerMs` is invalid, releases the lock without a period, and then throws.
+   * the options are invalid, releases the lock without a period, and then throws.
    */
   async release(options: ReleaseOptions = {}): Promise<void> {
-    checkOptions(options);
-    checkKeys(options, ["oncePerMs"]);
     this.#isWatched = true;
     finalizer.unregister(this);
     let oncePerMs: number | undefined;
     try {
+      checkOptions(options);
+      checkKeys(options, ["oncePerMs"]);
       oncePerMs = checkDuration("oncePerMs", options.oncePerMs);
     } catch (error) {
       await this.#session.release(undefined).catch(() => {});

@@ -99,7 +99,7 @@ async fn log_filter_does_not_hide_why_a_node_cannot_start() {
     for (filter, expected) in [
         ("warning", "unknown log level"),
         ("", "in use"),
-        ("off", "in use"),
+        ("off,audit=info", "in use"),
         ("lockring::consensus=debug", "in use"),
     ] {
         let mut second = lockring_command();

@@ -85,7 +85,7 @@ class Lease:
         """
         try:
             PERIOD.check(period)
-        except ValueError:
+        except (TypeError, ValueError):
             self.release()
             raise
         if call := self._acquisition.release(milliseconds(period)):

@@ -235,7 +235,7 @@ public final class Lease implements AutoCloseable {
   public void complete(Duration period) {
     try {
       LockRequest.checkRange("the period", period, Duration.ofMillis(1), Duration.ofDays(366));
-    } catch (IllegalArgumentException e) {
+    } catch (RuntimeException e) {
       try (this) {
         throw e;
       }
