@@ -61,7 +61,13 @@ async fn loops_wait_until_the_holder_has_lost_the_lock() {
     let wait_for = async |lock: &str, block: &str| {
         // This is longer than one request can wait.
         let path = format!("/v1/locks/{lock}/acquire");
-        let held = caller.post(&path, lock, json!({"ttl_ms": 28_000})).await;
+        let held = caller
+            .post(
+                &path,
+                &crate::support::calls::fresh_key(),
+                json!({"ttl_ms": 28_000}),
+            )
+            .await;
         let held = held.expect(200).unwrap();
 
         run(cluster.api(1).url(), &[block]).await.unwrap();
