@@ -27,6 +27,7 @@ from faults import CUT, LIMIT, NEW_ERROR, QUEUED, FaultyProxy, after_responses, 
 
 from lockring import Client, Closed, LockLost, LockTimeout, NotServed, Refused, Unavailable
 from lockring._background import call_soon, run
+from lockring._liveness import LivenessFile
 
 FORK = multiprocessing.get_context("fork")
 
@@ -415,6 +416,17 @@ class ClientTest(unittest.TestCase):
                 self.assertEqual(self.client.holders("durations"), [])
         self.assertRaisesRegex(ValueError, "timeout", self.client.lock, "x", timeout=math.nan)
         self.assertRaisesRegex(ValueError, "timeout", Client, timeout=math.nan)
+
+    def test_descriptor_that_the_application_has_reused_is_left_alone(self) -> None:
+        liveness = LivenessFile()
+        with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile() as own:
+            with mock.patch.dict(os.environ, LOCKRING_LIFE_DIR=directory):
+                liveness.add("cluster", "0" * 32)
+            assert liveness._descriptor is not None
+            reused = os.dup2(own.fileno(), liveness._descriptor)
+            liveness.remove("0" * 32)
+            self.assertEqual(os.fstat(reused).st_size, 0)
+            os.close(reused)
 
     def test_errors_can_be_sent_to_another_process(self) -> None:
         for error in (Refused({"code": "invalid"}), NotServed("a", {"http": "b"}), LockLost("c")):

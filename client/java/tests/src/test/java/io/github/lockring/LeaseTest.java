@@ -56,6 +56,14 @@ class LeaseTest {
   }
 
   @Test
+  void invalidPeriodReleasesTheLock() throws Exception {
+    var client = node.client();
+    var lease = client.lock(A);
+    assertThrows(IllegalArgumentException.class, () -> lease.complete(Duration.ZERO));
+    client.tryLock("a").orElseThrow().close();
+  }
+
+  @Test
   void interruptedAcquireLeavesNothingBehind() throws Exception {
     var client = node.client();
     for (int round = 0; round < 20; round++) {

@@ -93,6 +93,20 @@ class ShedLockTest {
     assertFalse(Thread.interrupted());
   }
 
+  @Test
+  void callbackOfTheJobDoesNotDelayTheInterrupt() throws Exception {
+    var lock = provider.lock(job("callback", HOUR)).orElseThrow();
+    var stopped = new CompletableFuture<Void>();
+    LockringLockProvider.currentLease().lost().thenRun(stopped::join);
+    try {
+      node.breakLock("jobs/callback");
+      assertThrows(InterruptedException.class, () -> Thread.sleep(60_000));
+    } finally {
+      stopped.complete(null);
+      lock.unlock();
+    }
+  }
+
   private void writeReport(long fence) {
     reports.add(fence);
   }
