@@ -28,8 +28,10 @@ def other_software():
     template = "helm template lockring cluster/chart --namespace lockring"
     on = "redis.enabled=true,monitoring.enabled=true,networkPolicy.enabled=true,cache.nodes=1"
     text = run(f"{template} --set {on},tls.issuerRef.name=ca,leaderPriority={{7}}")
-    kinds = {part["kind"]: part for part in yaml.safe_load_all(text) if part}
-    names = kinds["Certificate"]["spec"]["dnsNames"]
+    parts = [part for part in yaml.safe_load_all(text) if part]
+    kinds = {part["kind"]: part for part in parts}
+    names, cache = (part["spec"]["dnsNames"] for part in parts if part["kind"] == "Certificate")
+    assert "lockring-cache" in cache and HOST not in cache
     assert {HOST, "lockring-5.lockring.svc"} <= set(names)
     assert kinds["ServiceMonitor"]["spec"]["endpoints"][0]["tlsConfig"]["serverName"] in names
     assert {"port": 7421} not in kinds["NetworkPolicy"]["spec"]["ingress"][1]["ports"]

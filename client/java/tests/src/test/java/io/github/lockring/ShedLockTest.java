@@ -85,8 +85,7 @@ class ShedLockTest {
   void interruptEndsWithTheJobsThatHaveLostTheirLocks() throws Exception {
     var outer = provider.lock(job("lost-outer", HOUR)).orElseThrow();
     var inner = provider.lock(job("lost-inner", HOUR)).orElseThrow();
-    node.breakLock("jobs/lost-outer");
-    assertThrows(InterruptedException.class, () -> Thread.sleep(60_000));
+    assertBreakInterrupts("jobs/lost-outer");
     inner.unlock();
     assertTrue(Thread.currentThread().isInterrupted());
     outer.unlock();
@@ -99,12 +98,21 @@ class ShedLockTest {
     var stopped = new CompletableFuture<Void>();
     LockringLockProvider.currentLease().lost().thenRun(stopped::join);
     try {
-      node.breakLock("jobs/callback");
-      assertThrows(InterruptedException.class, () -> Thread.sleep(60_000));
+      assertBreakInterrupts("jobs/callback");
     } finally {
       stopped.complete(null);
       lock.unlock();
     }
+  }
+
+  /** The interrupt can arrive before the response to the break. */
+  private void assertBreakInterrupts(String name) {
+    assertThrows(
+        InterruptedException.class,
+        () -> {
+          node.breakLock(name);
+          Thread.sleep(60_000);
+        });
   }
 
   private void writeReport(long fence) {
