@@ -409,7 +409,7 @@ class Acquisition:
         """
         if self.remaining() > 0.0:
             text = (
-                "the lease on %s was garbage collected; the lock remains held until the "
+                "the lease on %s was garbage collected; the lock is renewed until the "
                 "client is closed"
             )
             log(logging.WARNING, text, self.options)
