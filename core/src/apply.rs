@@ -33,7 +33,7 @@
 
 use alloc::vec::Vec;
 
-use crate::command::{Command, Entry, Request, Rules, Target};
+use crate::command::{Command, Entry, Op, Request, Rules, Target};
 use crate::event::{Event, Message};
 use crate::limits;
 use crate::machine::Machine;
@@ -141,6 +141,9 @@ impl Machine {
             .sender
             .session()
             .map_or(Ok(()), |session| self.check_alive(session));
+        if let (Op::Close(close), Err(_)) = (op, &alive) {
+            self.close_unknown(close.session);
+        }
         self.effects.limits.quotas = *quotas;
         if planted::is(Plant::NoQuotaCheck) {
             self.effects.limits.quotas = None;

@@ -23,7 +23,7 @@
 //! |---|---|
 //! | 0 | None |
 //! | 1 | `fence` in `Break` and `Revoke`; `reclaim` in `Acquire`; `ReleaseByOwner` |
-//! | 2 | `majority_clock` in `Entry`; `arrived` in `Acquire`; history rows in pieces |
+//! | 2 | `majority_clock` in `Entry`; `arrived` in `Acquire`; `Opening`; history rows in pieces |
 
 use crate::planted::{self, Plant};
 
@@ -33,6 +33,9 @@ pub const CURRENT: u8 = 2;
 pub const MAJORITY_CLOCK: u8 = 2;
 /// The level that adds [`crate::Acquire::arrived`].
 pub const ORDERED_RECLAIM: u8 = 2;
+/// The level that adds [`crate::Acquirer::Opening`], and with it the records of unknown and of lost
+/// sessions.
+pub const OPENING_ACQUIRE: u8 = 2;
 
 /// The fields and variants that were appended to the types that nodes store or send: the level,
 /// the name of the type, and the name of the addition.
@@ -51,11 +54,14 @@ pub const ADDITIONS: &[(u8, &str, &str)] = &[
     (1, "Session", "is_reclaimable"),
     (1, "SessionEndCause", "Reclaimed"),
     (2, "Acquire", "arrived"),
+    (2, "AcquireAll", "open"),
+    (2, "Acquirer", "Opening"),
     (2, "Delay", "lock_delay_until"),
     (2, "Entry", "majority_clock"),
     (2, "Header", "downtime"),
     (2, "Pong", "wall_ms"),
     (2, "Refusal", "Overtaken"),
+    (2, "Refusal", "SessionExists"),
     (2, "Session", "opened"),
 ];
 

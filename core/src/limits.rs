@@ -99,7 +99,8 @@ pub const OUTCOME_BYTES: usize = 96;
 /// requests share one position in the queue.
 pub const CALLS_PER_WAIT_MAX: usize = 64;
 /// Number of ended sessions for which the cluster retains the reason that they ended. Older
-/// sessions are treated as if they had never existed.
+/// sessions are treated as if they had never existed. Lost sessions and closed sessions are each
+/// guaranteed half of this number.
 pub const ENDED_SESSIONS_MAX: usize = 16_384;
 
 // Section: Rings and ring members

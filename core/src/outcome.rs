@@ -273,6 +273,8 @@ pub enum Refusal {
     /// The session to reclaim was opened after the request had [arrived](crate::Acquire::arrived).
     /// If the caller is still connected, the node proposes the request again.
     Overtaken,
+    /// The ID that the client has chosen for a new session belongs to a live session.
+    SessionExists,
 }
 
 impl From<RingRefusal> for Refusal {

@@ -79,11 +79,6 @@ impl<K: Ord + Clone, V: Clone, const ROWS_PER_PAGE: usize> PagedMap<K, V, ROWS_P
         Some(&mut Arc::make_mut(page)[at].1)
     }
 
-    /// The first row.
-    pub(crate) fn first(&self) -> Option<(&K, &V)> {
-        self.iter().next()
-    }
-
     /// The last row's key.
     pub(crate) fn last_key(&self) -> Option<&K> {
         let (_, page) = self.pages.last_key_value()?;

@@ -89,6 +89,7 @@ impl Acquire {
 
     async fn acquire_one(&self, name: &str) -> anyhow::Result<()> {
         let request = wire::Acquire {
+            open: None,
             session: self.session,
             ttl_ms: self.ttl.map(duration::to_ms),
             no_expiry: self.no_expiry.then_some(true),
@@ -172,6 +173,7 @@ impl Acquire {
             session,
             locks,
             max_hold_ms: self.max_hold.map(duration::to_ms),
+            open: None,
         };
 
         let granted = self.options.client()?.acquire_locks(&request).await?;

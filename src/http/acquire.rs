@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
 use lockring_core::{
-    Acquire, AcquireAll, Acquirer, LockName, Mode, Op, Outcome, QueuedRequest, limits,
+    Acquire, AcquireAll, Acquirer, LockName, Mode, NewSession, Op, Outcome, SessionId, Ttl, limits,
 };
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ use super::sessions::new_session;
 use super::success::{FENCE, Success};
 use super::unique_key::GuessableKey;
 use crate::access::Caller;
-use crate::service::{AcquireOutcome, outcome};
+use crate::service::{AcquireOutcome, IdempotencyKey, new_session_id, outcome};
 
 /// Acquire a lock
 ///
@@ -27,6 +27,11 @@ use crate::service::{AcquireOutcome, outcome};
 /// lease ends, and any other locks that you acquired in the session are lost with it. If you
 /// specify `session`, that session holds the lock. Acquiring the lock again with the same session
 /// and mode returns the existing lease.
+///
+/// With `open`, the request first opens an ordinary session with the ID in `session`, so that you
+/// can renew and close the session while the request waits. A request with `wait=` in `Prefer` then
+/// responds within a sixth of the TTL. An ID that is in use is `invalid`. If the ID has ended, or a
+/// live session has the same first 8 characters, the error is `session_gone`: generate another ID.
 ///
 /// If the lock is held, the request fails immediately by default (try-lock). Set `wait_ms` to wait
 /// in the lock's queue instead. The queue is first in, first out (FIFO) and survives the failure of
@@ -82,13 +87,28 @@ pub(super) async fn acquire(
                 let bound = "omitted if `session` is given";
                 return Err(ApiError::invalid(field, value, bound));
             }
-            Acquirer::Session(session)
+            match opening(&caller, key, guessable_key, session, body.open)? {
+                Some(new) => Acquirer::Opening(new),
+                None => Acquirer::Session(session),
+            }
+        }
+        None if body.open.is_some() => {
+            return Err(ApiError::invalid("session", "", "given if `open` is given"));
         }
         None => {
             guessable_key.refuse()?;
-            let session = new_session(&caller, body.ttl_ms, body.no_expiry, body.owner)?;
-            Acquirer::OneLease(session)
+            let settings = wire::OpenSession {
+                ttl_ms: body.ttl_ms,
+                no_expiry: body.no_expiry,
+                owner: body.owner,
+                lock_delay_ms: None,
+            };
+            Acquirer::OneLease(new_session(&caller, new_session_id(), settings)?)
         }
+    };
+    let opened = match &by {
+        Acquirer::Opening(new) => Some((new.session, new.ttl)),
+        Acquirer::Session(_) | Acquirer::OneLease(_) => None,
     };
     let acquire = Acquire {
         by,
@@ -102,6 +122,7 @@ pub(super) async fn acquire(
     };
 
     let response = caller.acquire(key, acquire, polling).await?;
+    let opened = opened.map(|(id, ttl)| session_term(&caller, id, ttl));
     Ok(match response.body {
         AcquireOutcome::Granted(grant) => {
             let service = &caller.service;
@@ -117,11 +138,20 @@ pub(super) async fn acquire(
                 fence: grant.fence,
                 expires_in_ms: end.ms_left(now),
                 hold_ends_in_ms: grant.hold_until.map(|until| until.ms_since(now)),
+                opened,
                 replayed: response.replayed,
             };
             Success::json(response.revision, &granted).header(FENCE, grant.fence.number())
         }
-        AcquireOutcome::Queued(wait) => queued(response.revision, &wait),
+        AcquireOutcome::Queued(wait) => {
+            let queued = wire::Queued {
+                ticket: wait.ticket,
+                position: wait.position,
+                retry_after_ms: 0,
+                opened,
+            };
+            Success::json(response.revision, &queued).status(StatusCode::ACCEPTED)
+        }
     })
 }
 
@@ -144,12 +174,16 @@ pub(super) async fn acquire(
 pub(super) async fn acquire_all(
     caller: Caller,
     RequestKey(key): RequestKey,
+    guessable_key: GuessableKey,
     Json(body): Json<wire::AcquireAll>,
 ) -> Result<Success, ApiError> {
+    let open = opening(&caller, key, guessable_key, body.session, body.open)?;
+    let opened = open.as_ref().map(|new| (new.session, new.ttl));
     let op = Op::AcquireAll(AcquireAll {
         session: body.session,
         wants: body.locks,
         max_hold_ms: within("max_hold_ms", body.max_hold_ms, 1..=limits::HOLD_MS_MAX)?,
+        open,
     });
     let extract = outcome!(Outcome::GrantedAll(all) => all);
     let started = Instant::now();
@@ -181,6 +215,7 @@ pub(super) async fn acquire_all(
             leases: all.leases,
             expires_in_ms: end.ms_left(now),
             hold_ends_in_ms: all.hold_until.map(|until| until.ms_since(now)),
+            opened: opened.map(|(id, ttl)| session_term(&caller, id, ttl)),
             replayed,
         }
     }))
@@ -220,13 +255,33 @@ fn validate_wait_ms(wait_ms: Option<u64>) -> Result<u64, ApiError> {
     Ok(within("wait_ms", wait_ms, 0..=limits::WAIT_MS_MAX)?.unwrap_or(0))
 }
 
-/// Builds the 202 response for a request that is still queued. The client must retry the request to
-/// continue waiting.
-fn queued(revision: u64, wait: &QueuedRequest) -> Success {
-    let queued = wire::Queued {
-        ticket: wait.ticket,
-        position: wait.position,
-        retry_after_ms: 0,
+/// Validates the field `open`, and returns the session that the request opens, if any.
+fn opening(
+    caller: &Caller,
+    key: IdempotencyKey,
+    guessable_key: GuessableKey,
+    session: SessionId,
+    open: Option<wire::OpenSession>,
+) -> Result<Option<NewSession>, ApiError> {
+    let Some(settings) = open else {
+        return Ok(None);
     };
-    Success::json(revision, &queued).status(StatusCode::ACCEPTED)
+    // Without a key, a retry could not be told from another client with the same ID.
+    if matches!(key, IdempotencyKey::Absent) {
+        let bound = "given if `open` is given";
+        return Err(ApiError::invalid("Idempotency-Key", "", bound));
+    }
+    guessable_key.refuse()?;
+    new_session(caller, session, settings).map(Some)
+}
+
+/// Describes an opened session. The response lists no revocations, so the reported time must not
+/// outlast a revoked lease.
+fn session_term(caller: &Caller, session: SessionId, ttl: Ttl) -> wire::SessionTerm {
+    let service = &caller.service;
+    let until = service.view(|machine| machine.unrevoked_until(session));
+    wire::SessionTerm {
+        ttl_ms: ttl.limited(),
+        expires_in_ms: until.ms_left(service.now()),
+    }
 }

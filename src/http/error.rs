@@ -332,6 +332,10 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
                  the server logs for `invariant violated`"
             ),
         ),
+        Refusal::SessionExists => {
+            let detail = "`session` is the ID of a live session; generate a random ID for `open`";
+            invalid("session", "", "a new random ID", detail.to_owned())
+        }
         Refusal::RequestIdReused => {
             let field = "Idempotency-Key";
             let detail = format!("`{field}` was already used for a different request");

@@ -38,7 +38,7 @@ errors! {
     CloseErrors: SessionGone NotFound Unready Indeterminate;
     AcquireErrors: Held ModeConflict Delayed WaitTimeout LeaseEnded Superseded Revoked SessionGone
         UpgradeIncomplete Unready Indeterminate;
-    AcquireAllErrors: Held ModeConflict Delayed LeaseEnded SessionGone Unready
+    AcquireAllErrors: Held ModeConflict Delayed LeaseEnded SessionGone UpgradeIncomplete Unready
         Indeterminate;
     ReleaseErrors: FenceStale SessionGone UpgradeIncomplete Unready Indeterminate;
     LeaseWriteErrors: FenceStale SessionGone Unready Indeterminate;

@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
 use lockring_core::{
-    Close, CloseCause, ClusterTime, EndSession, Fence, NewSession, Op, Outcome, Owner, Refusal,
-    Renewal, RevokedLease, SessionId, limits,
+    Close, CloseCause, ClusterTime, EndSession, Fence, NewSession, Op, Outcome, Refusal, Renewal,
+    RevokedLease, SessionId, limits,
 };
 
 use super::check::within;
@@ -48,12 +48,7 @@ pub(super) async fn open_session(
     Json(body): Json<wire::OpenSession>,
 ) -> Result<Success, ApiError> {
     guessable_key.refuse()?;
-    let delay_max = limits::LOCK_DELAY_MS_MAX;
-    let delay_ms = within("lock_delay_ms", body.lock_delay_ms, 0..=delay_max)?;
-    let op = Op::Open(NewSession {
-        lock_delay_ms: delay_ms.unwrap_or(0),
-        ..new_session(&caller, body.ttl_ms, body.no_expiry, body.owner)?
-    });
+    let op = Op::Open(new_session(&caller, new_session_id(), body)?);
     let extract =
         outcome!(Outcome::Opened { session, ttl, expires_at } => (session, ttl, expires_at));
     let response = caller.commit(key, op, extract).await?;
@@ -68,19 +63,21 @@ pub(super) async fn open_session(
     Ok(success.status(StatusCode::CREATED))
 }
 
-/// Builds the parameters of a new session, with a random ID and no lock delay.
+/// Validates the settings of a new session.
 pub(super) fn new_session(
     caller: &Caller,
-    ttl_ms: Option<u64>,
-    no_expiry: Option<bool>,
-    owner: Option<Owner>,
+    session: SessionId,
+    settings: wire::OpenSession,
 ) -> Result<NewSession, ApiError> {
+    let delay_max = limits::LOCK_DELAY_MS_MAX;
+    let delay_ms = within("lock_delay_ms", settings.lock_delay_ms, 0..=delay_max)?;
+    let no_expiry = settings.no_expiry.unwrap_or_default();
     Ok(NewSession {
-        session: new_session_id(),
-        ttl: caller.service.ttl(ttl_ms, no_expiry.unwrap_or_default())?,
-        owner: owner.unwrap_or_default(),
+        session,
+        ttl: caller.service.ttl(settings.ttl_ms, no_expiry)?,
+        owner: settings.owner.unwrap_or_default(),
         token_id: caller.tenant.token_id().unwrap_or_default(),
-        lock_delay_ms: 0,
+        lock_delay_ms: delay_ms.unwrap_or(0),
     })
 }
 
@@ -232,12 +229,13 @@ pub(super) async fn renew_sessions(
 
     let mut checks = body.checks.into_iter();
     let mut grants = 0;
+    let is_brief = body.brief == Some(true);
     let row = |(session, renewed): (_, Option<RenewedSession>)| {
         let mut check = checks.next().unwrap_or_default();
         check.awaited.take_if(|_| grants == GRANTED_MAX);
         // There is no result if the session was opened with a different access token.
         let Some(renewed) = renewed else {
-            return wire::SessionRenewal {
+            return Some(wire::SessionRenewal {
                 session,
                 expires_in_ms: Some(0),
                 leases: 0,
@@ -246,7 +244,7 @@ pub(super) async fn renew_sessions(
                 revoked: Vec::new(),
                 cause: None,
                 error: Some(wire::ErrorCode::Forbidden),
-            };
+            });
         };
 
         let (expires_in_ms, cause) = match renewed.renewal {
@@ -255,7 +253,10 @@ pub(super) async fn renew_sessions(
         };
         let (missing, granted) = look_up(&caller.service, session, check);
         grants += usize::from(granted.is_some());
-        wire::SessionRenewal {
+        if is_brief && renewed.is_plain && missing.is_empty() && granted.is_none() {
+            return None;
+        }
+        Some(wire::SessionRenewal {
             session,
             expires_in_ms,
             leases: renewed.leases,
@@ -264,13 +265,14 @@ pub(super) async fn renew_sessions(
             revoked: revoked_to_wire(renewed.revoked, now),
             cause,
             error: None,
-        }
+        })
     };
 
     Ok(Success::render(response, |renewals, _| {
-        wire::SessionsRenewed {
-            sessions: body.sessions.into_iter().zip(renewals).map(row).collect(),
-        }
+        let rows = body.sessions.into_iter().zip(renewals).filter_map(row);
+        let sessions: Vec<_> = rows.collect();
+        let omitted = is_brief.then_some(count - sessions.len());
+        wire::SessionsRenewed { sessions, omitted }
     }))
 }
 

@@ -28,8 +28,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use lockring_core::{
-    Acquire, Acquirer, Command, Grant, LockName, Machine, NewSession, Op, Outcome, QueuedRequest,
-    Refusal, Reply, Request, level,
+    Acquire, Acquirer, Command, Grant, LockName, Machine, Op, Outcome, QueuedRequest, Refusal,
+    Reply, Request, level,
 };
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::sleep_until;
@@ -44,6 +44,8 @@ use crate::consensus::ProposeError;
 
 /// How many times a call may propose its command. See [`WaitState::OutcomeMissed`].
 const PROPOSALS_MAX: usize = 8;
+/// With [`Polling::Within`], a call that opens a session waits for at most this part of the TTL.
+const OPENING_TTL_DIVISOR: u64 = 6;
 
 /// Whether and when a call may return [`AcquireOutcome::Queued`] instead of continuing to block.
 /// Polling requires an idempotency key.
@@ -93,7 +95,11 @@ impl Service {
         let poll_window = self.inner.settings.poll_window;
         let (client, timeout) = match (key, polling) {
             (IdempotencyKey::Client { .. }, Polling::Long) => (ClientKind::Polling, poll_window),
-            (IdempotencyKey::Client { .. }, Polling::Within(window)) => {
+            (IdempotencyKey::Client { .. }, Polling::Within(mut window)) => {
+                // The client starts to renew a new session when it has the first response.
+                if let Acquirer::Opening(new) = &acquire.by {
+                    window = window.min(Duration::from_millis(new.ttl.ms() / OPENING_TTL_DIVISOR));
+                }
                 (ClientKind::Polling, window.min(poll_window))
             }
             (IdempotencyKey::Client { .. }, Polling::Short) => {
@@ -118,6 +124,7 @@ impl Service {
             proposer,
             client,
             request: self.request(key),
+            keeps_wait: polling == Polling::Short && matches!(acquire.by, Acquirer::Opening(_)),
             acquire,
             stage: Stage::Done,
         };
@@ -148,6 +155,9 @@ struct AcquireCall<'a> {
     client: ClientKind,
     /// Identifies the command, so that the state machine recognizes a repeated proposal.
     request: Request,
+    /// Whether a disconnect leaves the request in the queue. The connection of a batch says nothing
+    /// about its callers, and the client of an opening request can close the session instead.
+    keeps_wait: bool,
     acquire: Acquire,
     stage: Stage,
 }
@@ -226,8 +236,7 @@ impl AcquireCall<'_> {
     async fn propose_and_wait(&mut self, deadline: Instant) -> CallResult {
         let service = self.service;
         let lock = self.acquire.lock.clone();
-        let (Acquirer::Session(session) | Acquirer::OneLease(NewSession { session, .. })) =
-            self.acquire.by;
+        let session = self.acquire.by.session();
         // Register for notifications before proposing, because the grant can be applied before the
         // proposal returns.
         let mut waiter = service.inner.waiters.register(session, lock.clone());
@@ -362,7 +371,7 @@ impl AcquireCall<'_> {
     /// succeeded. Returns `None` if there is nothing to roll back.
     fn undo(&mut self) -> Option<JoinHandle<bool>> {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
-        if matches!(stage, Stage::Done) {
+        if matches!(stage, Stage::Done) || self.keeps_wait {
             return None;
         }
 

@@ -24,6 +24,8 @@ pub struct RenewedSession {
     /// lease. In that case, the reported deadline is no later than the end of the first omitted
     /// lease, so that the client cannot use that lease for too long.
     pub renewal: Renewal,
+    /// Whether the session was renewed for its full TTL, and has no revoked lease.
+    pub is_plain: bool,
     /// The number of leases that the session holds.
     pub leases: u32,
     /// The session's revoked leases, in the order in which they end.
@@ -127,7 +129,12 @@ fn with_revoked_leases(
     *remaining -= revoked.len();
     // The client cannot know about a revoked lease that is not listed, so cap the deadline at the
     // end of the first such lease.
-    let renewal = match (renewal, all.next()) {
+    let omitted = all.next();
+    let is_plain = matches!(renewal, Renewal::Until(_))
+        && machine.is_reusable(session)
+        && revoked.is_empty()
+        && omitted.is_none();
+    let renewal = match (renewal, omitted) {
         (Renewal::Until(expires_at), Some(omitted)) => {
             Renewal::Until(expires_at.min(omitted.until))
         }
@@ -135,6 +142,7 @@ fn with_revoked_leases(
     };
     RenewedSession {
         renewal,
+        is_plain,
         leases: machine.leases_total(session),
         revoked,
     }

@@ -47,6 +47,7 @@ async fn try_hold(client: &Client, nth: usize) -> Result<(), Error> {
         session,
         locks: Wants::parse(wants.collect()).unwrap(),
         max_hold_ms: None,
+        open: None,
     };
     client.acquire_locks(&all).await?;
     Ok(())

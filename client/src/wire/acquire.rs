@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use lockring_core::{Fence, LeaseRow, LockName, Mode, Owner, SessionId, Wants};
 
+use super::OpenSession;
+
 /// How long a single acquire request can block, in milliseconds. The limit exists because proxies
 /// commonly close requests that are idle for 30 s. To wait longer, a client sends
 /// `Prefer: respond-async` and, after each response with status 202, retries the request with the
@@ -21,6 +23,11 @@ pub struct Acquire {
     /// ID of the session that will hold the lock. Default: open a new session for this lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<SessionId>,
+    /// Opens a session with these settings and the ID in `session`, which you must generate
+    /// randomly for this request. Requires an `Idempotency-Key`. A request that fails leaves no
+    /// session behind. If you stop waiting for the response, close the session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open: Option<OpenSession>,
     /// TTL of the new session in milliseconds. Default: the cluster's `ttl_ms_default` setting,
     /// normally 10 seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -66,6 +73,11 @@ pub struct Acquire {
 pub struct AcquireAll {
     /// ID of the session that will hold the locks.
     pub session: SessionId,
+    /// Opens a session with these settings and the ID in `session`, which you must generate
+    /// randomly for this request. Requires an `Idempotency-Key`. A request that fails leaves no
+    /// session behind. If you stop waiting for the response, close the session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open: Option<OpenSession>,
     /// Locks to acquire. Each lock can be listed only once. If the session already holds a lock in
     /// the requested mode, the session keeps the existing lease.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<lockring_core::Want>))]
@@ -107,6 +119,9 @@ pub struct Granted {
     /// `max_hold_ms`. Count this time from the moment before you sent the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold_ends_in_ms: Option<u64>,
+    /// The session that the request has opened. Only set if the request has `open`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened: Option<SessionTerm>,
     /// Whether this response repeats the result of an earlier request with the same
     /// `Idempotency-Key`.
     pub replayed: bool,
@@ -128,6 +143,9 @@ pub struct GrantedAll {
     /// specified `max_hold_ms`. Count this time from the moment before you sent the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold_ends_in_ms: Option<u64>,
+    /// The session that the request has opened. Only set if the request has `open`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened: Option<SessionTerm>,
     /// Whether this response repeats the result of an earlier request with the same
     /// `Idempotency-Key`.
     pub replayed: bool,
@@ -145,4 +163,18 @@ pub struct Queued {
     pub position: u32,
     /// Milliseconds to wait before retrying the request. If 0, retry immediately.
     pub retry_after_ms: u64,
+    /// The session that the request has opened. Only set if the request has `open`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened: Option<SessionTerm>,
+}
+
+/// How long a session lasts that an acquire request has opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SessionTerm {
+    /// TTL of the session in milliseconds. `null` if the session has no expiry.
+    pub ttl_ms: Option<u64>,
+    /// Milliseconds for which you may use the session without renewing it, or `null` if there is no
+    /// limit. Count this time from the moment before you sent the request.
+    pub expires_in_ms: Option<u64>,
 }

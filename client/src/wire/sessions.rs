@@ -12,7 +12,7 @@ use lockring_core::{
 
 use super::{Consistency, ErrorCode};
 
-/// Body of `POST /v1/sessions`. Every field is optional.
+/// Settings of a new session. Every field is optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -101,7 +101,7 @@ pub struct GrantedLease {
 }
 
 /// Response to a successful renewal.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Renewed {
     /// Milliseconds until the session expires unless it is renewed. `null` if the session has no
@@ -153,14 +153,21 @@ pub struct RenewSessions {
     /// beyond the end of this list are renewed without a lookup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<LeaseCheck>,
+    /// If `true`, the response omits each session that was renewed for its full TTL and has no
+    /// missing, granted or revoked lease. Default: `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub brief: Option<bool>,
 }
 
 /// Response to a request that renews multiple sessions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionsRenewed {
-    /// One result for each session, in the order of the request.
+    /// One result for each session that is not omitted, in the order of the request.
     pub sessions: Vec<SessionRenewal>,
+    /// Number of sessions that are omitted. Only set if the request has `brief`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted: Option<usize>,
 }
 
 /// Result for one session in a request that renews multiple sessions. The renewal failed if `cause`

@@ -51,6 +51,22 @@ pub enum Acquirer {
     /// The TTL starts at the grant. Until then, the client does not know the session ID and cannot
     /// renew the session.
     OneLease(NewSession),
+    /// A new ordinary session, whose ID the client has chosen. Its TTL also runs during a wait.
+    ///
+    /// A rejected request opens no session, and the session ends if the request leaves the queue
+    /// without a grant, unless it has other leases or waiters by then.
+    Opening(NewSession),
+}
+
+impl Acquirer {
+    /// The ID of the session.
+    #[must_use]
+    pub const fn session(&self) -> SessionId {
+        match self {
+            Self::Session(session) => *session,
+            Self::OneLease(new) | Self::Opening(new) => new.session,
+        }
+    }
 }
 
 impl Operation for Acquire {
@@ -67,6 +83,7 @@ impl Operation for Acquire {
                 // The cost is 2 because the operation also opens a session.
                 (Sender::NewSession(new.token_id), 2, dedup)
             }
+            Acquirer::Opening(new) => (Sender::NewSession(new.token_id), 2, Dedup::Exact),
         };
         Rules {
             sender,
@@ -75,6 +92,10 @@ impl Operation for Acquire {
             is_high_priority: false,
             dedup,
             level: match self {
+                Self {
+                    by: Acquirer::Opening(_),
+                    ..
+                } => level::OPENING_ACQUIRE,
                 Self {
                     arrived: Some(_), ..
                 } => level::ORDERED_RECLAIM,
@@ -98,19 +119,16 @@ impl Operation for Acquire {
             return self.replace(machine, old, new);
         }
 
-        let id = match &self.by {
+        match &self.by {
             Acquirer::Session(id) => {
                 if let Some(outcome) = self.acquire_again(machine, *id)? {
                     return Ok(outcome);
                 }
                 machine.check_leases_per_session(*id, 1)?;
-                *id
             }
-            Acquirer::OneLease(new) => {
-                machine.check_new_session(new)?;
-                new.session
-            }
-        };
+            Acquirer::OneLease(new) => machine.check_new_session(new)?,
+            Acquirer::Opening(new) => machine.check_chosen_session(new)?,
+        }
 
         let admission = machine.check_lease(lock, self.mode, self.wait_ms)?;
         self.check_usage(machine, admission)?;
@@ -118,10 +136,15 @@ impl Operation for Acquire {
             machine.check_grant(lock, self.mode)?;
         }
 
-        if let Acquirer::OneLease(new) = &self.by {
-            self.start_session(machine, new, admission);
+        match &self.by {
+            Acquirer::Session(_) => {}
+            Acquirer::OneLease(new) => self.start_session(machine, new, admission),
+            Acquirer::Opening(new) => {
+                machine.open_session(new);
+            }
         }
 
+        let id = self.by.session();
         let wait_until = machine.wait_deadline(self.wait_ms);
         let spec = spec_of(self.mode, self.max_hold_ms, &self.value);
         Ok(match admission {
@@ -167,6 +190,9 @@ impl Acquire {
                     session = session + Usage::reclaimable(&self.lock);
                 }
                 machine.check_usage(new.token_id, added + session)
+            }
+            Acquirer::Opening(new) => {
+                machine.check_usage(new.token_id, added + Usage::session(&new.owner, None))
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Acquires multiple locks atomically.
 
 use super::*;
+use crate::level;
 use crate::outcome::{GrantedAll, LeaseRow};
 
 /// Acquires multiple locks atomically, without waiting. Either all leases are granted in one
@@ -14,6 +15,9 @@ pub struct AcquireAll {
     pub wants: Wants,
     /// The maximum hold time of each new lease. See [`super::Acquire::max_hold_ms`].
     pub max_hold_ms: Option<u64>,
+    /// The session to open if the locks are granted, which replaces `session`. See
+    /// [`Acquirer::Opening`].
+    pub open: Option<NewSession>,
 }
 
 /// One of the locks in a request that acquires multiple locks.
@@ -42,8 +46,12 @@ impl ForLock for Want {
 
 impl Operation for AcquireAll {
     fn rules(&self) -> Rules<'_> {
+        let (sender, level) = match &self.open {
+            Some(new) => (Sender::NewSession(new.token_id), level::OPENING_ACQUIRE),
+            None => (Sender::Session(self.session), 0),
+        };
         Rules {
-            sender: Sender::Session(self.session),
+            sender,
             target: Target::Locks(self.wants.locks()),
             // Each lock costs 2: one for granting the lease and one for ending it later. Ending it
             // is charged in advance, because closing a session costs only 1 regardless of how many
@@ -51,12 +59,20 @@ impl Operation for AcquireAll {
             cost: 2 * self.wants.len(),
             is_high_priority: false,
             dedup: Dedup::Exact,
-            level: 0,
+            level,
         }
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
-        let id = self.session;
+        let id = self.open.as_ref().map_or(self.session, |new| new.session);
+        let (token_id, mut added) = match &self.open {
+            Some(new) => {
+                machine.check_chosen_session(new)?;
+                (new.token_id, Usage::session(&new.owner, None))
+            }
+            None => (machine.expect_token_id(id), Usage::default()),
+        };
+
         // The requested locks that the session does not hold yet. All checks run before the first
         // grant, so that a rejection leaves the state unchanged.
         let mut missing = Vec::new();
@@ -80,18 +96,20 @@ impl Operation for AcquireAll {
         let fits = new_locks == 0 || machine.locks.rows.len() + new_locks <= machine.bounds.locks;
         check_limit(fits, Limit::Locks)?;
 
-        let mut added = Usage::default();
         for want in &missing {
             // With a wait time of 0, the request is never queued, so success means that the lock
             // can be granted.
             machine.check_lease(&want.lock, want.mode, 0)?;
             added = added + Usage::lease(&want.lock, "");
         }
-        machine.check_usage(machine.expect_token_id(id), added)?;
+        machine.check_usage(token_id, added)?;
         for want in &missing {
             machine.check_grant(&want.lock, want.mode)?;
         }
 
+        if let Some(new) = &self.open {
+            machine.open_session(new);
+        }
         let mut leases = Vec::with_capacity(self.wants.len());
         let mut hold_until = None;
         for want in self.wants.iter() {

@@ -17,8 +17,7 @@ impl Operation for NewSession {
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
         machine.check_new_session(self)?;
         machine.check_usage(self.token_id, Usage::session(&self.owner, None))?;
-        let expires_at = machine.clock.plus_ms(self.ttl.ms());
-        machine.start_session(self.session, Session::new(self, expires_at, State::Open));
+        let expires_at = machine.open_session(self);
         Ok(Outcome::Opened {
             session: self.session,
             ttl: self.ttl,

@@ -12,7 +12,7 @@ impl Acquire {
     pub(super) fn reclaimer(&self) -> Option<&NewSession> {
         match &self.by {
             Acquirer::OneLease(new) if self.reclaim && self.mode == Mode::Exclusive => Some(new),
-            Acquirer::OneLease(_) | Acquirer::Session(_) => None,
+            Acquirer::OneLease(_) | Acquirer::Session(_) | Acquirer::Opening(_) => None,
         }
     }
 

@@ -55,6 +55,21 @@ impl Machine {
         )
     }
 
+    /// Like [`Self::check_new_session`], for an ID that a client has chosen.
+    ///
+    /// Operators name a session by its short ID, so that must differ from those of live sessions
+    /// too. A client that draws such an ID by chance starts over, as after any ended session.
+    pub(crate) fn check_chosen_session(&self, new: &NewSession) -> Result<(), Refusal> {
+        let id = new.session;
+        if self.sessions.get(id).is_some() {
+            return Err(Refusal::SessionExists);
+        }
+        if self.sessions.is_id_used(id) || self.sessions.is_short_id_used(id) {
+            return Err(self.session_gone(id));
+        }
+        self.check_new_session(new)
+    }
+
     /// Returns the lease with this fencing token, or [`Refusal::FenceStale`] if the session does
     /// not hold that lease.
     pub(crate) fn lease_with(
@@ -82,8 +97,8 @@ impl Machine {
         id: SessionId,
         more: usize,
     ) -> Result<(), Refusal> {
-        let session = self.sessions.get(id).expect("the session is alive");
-        let total = session.leases as usize + session.waits as usize + more;
+        let session = self.sessions.get(id);
+        let total = session.map_or(0, |it| it.leases as usize + it.waits as usize) + more;
         check_limit(
             total <= self.bounds.leases_per_session,
             Limit::LeasesPerSession,

@@ -6,10 +6,11 @@ use alloc::vec::Vec;
 use super::Machine;
 use crate::deadlines::DeadlineKind;
 use crate::event::{EventData, LeaseEnd};
+use crate::level;
 use crate::limits::LISTED_MAX;
 use crate::name::{LockName, Reason, SessionId};
 use crate::outcome::{Outcome, SessionEndCause};
-use crate::session::{Session, State};
+use crate::session::{NewSession, Session, State};
 use crate::time::Deadline;
 
 impl Machine {
@@ -25,6 +26,22 @@ impl Machine {
         let owner = session.owner.clone();
         self.sessions.insert(id, session);
         self.emit(EventData::SessionOpened { session: id, owner });
+    }
+
+    /// Starts an ordinary session, and returns when it expires.
+    pub(crate) fn open_session(&mut self, new: &NewSession) -> Deadline {
+        let expires_at = self.clock.plus_ms(new.ttl.ms());
+        self.start_session(new.session, Session::new(new, expires_at, State::Open));
+        expires_at
+    }
+
+    /// Records an unknown ID as ended. Its client has given up a request that would open the
+    /// session, and that request may still arrive.
+    pub(crate) fn close_unknown(&mut self, id: SessionId) {
+        if self.level >= level::OPENING_ACQUIRE && !self.sessions.is_id_used(id) {
+            let cause = SessionEndCause::NeverExisted;
+            self.sessions.ended.push(id, cause, self.level);
+        }
     }
 
     /// Changes when a live session expires.
@@ -127,6 +144,7 @@ impl Machine {
         let session = self.sessions.get(id).expect("it is alive");
         self.usage.remove(session.token_id, session.usage());
         let (state, expires_at) = self.sessions.end(id, cause, reason, self.clock);
+        self.sessions.ended.push(id, cause, self.level);
         if !matches!(state, State::Waiting(_)) {
             self.deadlines.remove(expires_at, DeadlineKind::Session(id));
         }

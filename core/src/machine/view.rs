@@ -66,6 +66,15 @@ impl Machine {
         }
     }
 
+    /// Returns until when a session and all of its revoked leases last without a renewal. Returns 0
+    /// if the session has ended.
+    #[must_use]
+    pub fn unrevoked_until(&self, session: SessionId) -> Deadline {
+        let end = self.session_deadline(session).unwrap_or_default();
+        let revoked = self.revoked_leases(session).next();
+        revoked.map_or(end, |lease| lease.until.min(end))
+    }
+
     /// Returns the number of leases that a session holds, or 0 if the session has ended.
     #[must_use]
     pub fn leases_total(&self, session: SessionId) -> u32 {

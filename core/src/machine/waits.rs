@@ -8,6 +8,7 @@ use crate::limits::{CALLS_PER_WAIT_MAX, WAIT_MS_MAX};
 use crate::lock::{LeaseSpec, Waiter};
 use crate::name::{LockName, RequestId, SessionId};
 use crate::outcome::{Limit, Outcome, QueuedRequest, Refusal, SessionEndCause, check_limit};
+use crate::session::State;
 use crate::time::Deadline;
 use crate::usage::Usage;
 
@@ -156,24 +157,29 @@ impl Machine {
     /// the session ends later in this revision.
     ///
     /// `refusal` becomes the outcome of the waiter's requests. `None` means that the caller
-    /// abandoned the waiter. No outcome is stored in that case, so a retry joins the queue again.
+    /// abandoned the waiter. A retry then joins the queue again, unless it is for a session of
+    /// [`crate::Acquirer::Opening`] that has ended.
     pub(crate) fn end_wait(&mut self, lock: &LockName, ticket: u64, refusal: Option<Refusal>) {
         let Waiter { session, since, .. } = self.leave_queue(lock, ticket);
         let row = self
             .sessions
             .row(session)
             .expect("every waiter has a session");
-        if row.was_opened_for_wait(lock) {
-            self.effects
-                .ending
-                .push_back((session, SessionEndCause::Closed));
+        let calls = self.dedup.end_wait(ticket);
+        let is_unused_opening = calls.iter().any(|call| call.opens)
+            && (&row.state, row.leases, row.waits) == (&State::Open, 0, 0)
+            && row.expires_at > self.clock;
+        let cause = SessionEndCause::Closed;
+        if row.was_opened_for_wait(lock) || is_unused_opening {
+            self.effects.ending.push_back((session, cause));
         }
 
-        match &refusal {
-            Some(refusal) => self.store_wait_outcome(ticket, &Outcome::Refused(refusal.clone())),
-            None => {
-                // Discard the requests without storing an outcome.
-                self.dedup.end_wait(ticket);
+        // A retry must not open the session again once its end has been forgotten.
+        let gone = is_unused_opening.then_some(Refusal::SessionGone { session, cause });
+        if let Some(refusal) = refusal.clone().or(gone) {
+            let outcome = Outcome::Refused(refusal);
+            for call in calls {
+                self.store_outcome(call, &outcome);
             }
         }
 

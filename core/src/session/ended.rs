@@ -1,13 +1,15 @@
 //! Records why sessions ended, so that a client that uses an ended session can be told the reason.
 //!
-//! Only the most recent [`ENDED_SESSIONS_MAX`] sessions are retained. Older sessions are treated as
-//! if they had never existed.
+//! At most [`ENDED_SESSIONS_MAX`] sessions are retained. Older sessions are treated as if they had
+//! never existed. Clients close a session for each lock, so sessions that were *lost* are kept
+//! apart, and those that were closed can displace only half of them.
 
 use alloc::collections::BTreeMap;
-use core::ops::RangeInclusive;
+use core::ops::{Bound, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
 
+use crate::level;
 use crate::limits::ENDED_SESSIONS_MAX;
 use crate::name::SessionId;
 use crate::outcome::SessionEndCause;
@@ -15,7 +17,10 @@ use crate::paged::PagedMap;
 
 /// The maximum number of rows in one page.
 const PAGE_ROWS: usize = 128;
-/// Ended sessions in the order in which they ended. Snapshots share these rows.
+/// The bit that is set in the key of a lost session.
+const LOST: u64 = 1 << 63;
+/// Ended sessions by sequence number: first the closed ones, then the lost ones. Snapshots share
+/// these rows.
 pub(crate) type Rows = PagedMap<u64, EndedSession, PAGE_ROWS>;
 
 /// A session that has ended.
@@ -35,6 +40,8 @@ pub(crate) struct EndedSessions {
     by_session: BTreeMap<SessionId, u64>,
     /// The sequence number for the next session that ends.
     next: u64,
+    /// The number of keys with the bit [`LOST`].
+    lost: usize,
 }
 
 impl EndedSessions {
@@ -46,7 +53,8 @@ impl EndedSessions {
             if ended.by_session.insert(row.session, *number).is_some() {
                 return None;
             }
-            ended.next = number.checked_add(1)?;
+            ended.next = ended.next.max((number & !LOST) + 1);
+            ended.lost += usize::from(*number >= LOST);
         }
         ended.rows = rows;
         (ended.rows.len() <= ENDED_SESSIONS_MAX).then_some(ended)
@@ -61,19 +69,36 @@ impl EndedSessions {
     pub(crate) fn last_in(&self, ids: RangeInclusive<SessionId>) -> Option<SessionId> {
         self.by_session
             .range(ids)
-            .max_by_key(|(_, number)| **number)
+            .max_by_key(|(_, number)| **number & !LOST)
             .map(|(id, _)| *id)
     }
 
-    /// Records an ended session, and evicts the oldest record if the limit is exceeded.
-    pub(crate) fn push(&mut self, session: SessionId, cause: SessionEndCause) {
-        let is_duplicate = self.by_session.insert(session, self.next).is_some();
+    /// Records an ended session. If the limit is exceeded, evicts the oldest record of the larger
+    /// group.
+    pub(crate) fn push(&mut self, session: SessionId, cause: SessionEndCause, level: u8) {
+        let is_lost = !matches!(
+            cause,
+            SessionEndCause::Closed | SessionEndCause::NeverExisted
+        );
+        let mut key = self.next;
+        if is_lost && level >= level::OPENING_ACQUIRE {
+            key |= LOST;
+            self.lost += 1;
+        }
+        let is_duplicate = self.by_session.insert(session, key).is_some();
         assert!(!is_duplicate, "a session ends once");
-        self.rows.insert(self.next, EndedSession { session, cause });
+        self.rows.insert(key, EndedSession { session, cause });
         self.next += 1;
+
         if self.rows.len() > ENDED_SESSIONS_MAX {
-            let oldest = *self.rows.first().expect("there are too many").0;
-            let oldest = self.rows.remove(&oldest).expect("it is the first");
+            let mut group = 0;
+            if self.lost > ENDED_SESSIONS_MAX / 2 {
+                group = LOST;
+                self.lost -= 1;
+            }
+            let oldest = self.rows.from(Bound::Included(&group)).next();
+            let oldest = *oldest.expect("the larger group has rows").0;
+            let oldest = self.rows.remove(&oldest).expect("it was just found");
             self.by_session.remove(&oldest.session);
         }
     }

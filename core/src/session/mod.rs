@@ -30,7 +30,7 @@ pub(crate) type Rows = PagedMap<SessionId, Session, PAGE_ROWS>;
 /// The parameters for opening a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSession {
-    /// The session ID, generated randomly by the node that received the request.
+    /// The session ID, generated randomly by the client or by the node that received the request.
     pub session: SessionId,
     /// How long the session lasts without a renewal.
     pub ttl: Ttl,
@@ -288,12 +288,21 @@ impl Table {
         self.rows.get(&id).is_some() || self.ended.cause(id).is_some()
     }
 
+    /// Returns whether a session with the same [`SessionId::short`] has a row.
+    pub(crate) fn is_short_id_used(&self, id: SessionId) -> bool {
+        let short = |id: SessionId| id.to_bits() >> 96;
+        let first = SessionId::from_bits(short(id) << 96);
+        let next = self.rows.from(Bound::Included(&first)).next();
+        next.is_some_and(|(other, _)| short(*other) == short(id))
+    }
+
     /// Moves an evicted deduplication record into the session that the request opened, where it is
     /// retained for as long as the session is alive.
     pub(crate) fn keep_opening(&mut self, record: Record) {
         let id = match &record.outcome {
             Outcome::Opened { session, .. } => *session,
             Outcome::Granted(grant) => grant.session,
+            Outcome::GrantedAll(all) => all.session,
             _ => return,
         };
         if let Some(session) = self.rows.get_mut(&id)
@@ -359,7 +368,7 @@ impl Table {
             .map(|&(_, id)| (id, self.get(id).expect("the index has live sessions")))
     }
 
-    /// Marks a session as ended, and records the cause. Returns the previous state and deadline.
+    /// Marks a session as ended. Returns the previous state and deadline.
     ///
     /// The row remains until [`Self::remove`] is called, because the session's leases and waiters
     /// refer to it.
@@ -378,7 +387,6 @@ impl Table {
         if let Some(record) = session.opened_by.take() {
             self.openings.remove(&record.call.key);
         }
-        self.ended.push(id, cause);
 
         let ended = State::Ended {
             cause,

@@ -215,3 +215,35 @@ fn refusals_stay_small_however_many_holders_there_are() {
     assert_eq!(listed(&mut machine, 2), 1);
     assert_eq!(machine.lock(&lock("db")).unwrap().holders.len(), 51);
 }
+
+#[test]
+fn closed_sessions_do_not_displace_the_cause_of_a_loss() {
+    let most = limits::ENDED_SESSIONS_MAX as u128;
+    let mut machine = Machine::new();
+    let end = |machine: &mut Machine, numbers, cause| {
+        for session in Iterator::map(numbers, session) {
+            let ops = [open(session, 500), Op::Close(Close { session, cause })];
+            let level = level::CURRENT;
+            machine.apply(
+                1,
+                &Entry {
+                    level,
+                    ..entry(0, ops)
+                },
+            );
+        }
+        assert_eq!(machine.audit(), Ok(()));
+        *machine = Machine::thaw(&bytes(machine)).unwrap();
+    };
+
+    end(&mut machine, 0..most, CloseCause::Died);
+    end(&mut machine, most..3 * most, CloseCause::Done);
+    let cause = |number| machine.session(session(number)).unwrap_err();
+    assert_eq!(cause(most / 2 - 1), SessionEndCause::NeverExisted);
+    assert_eq!(cause(most / 2), SessionEndCause::Died);
+    assert_eq!(
+        cause(3 * most - most / 2 - 1),
+        SessionEndCause::NeverExisted
+    );
+    assert_eq!(cause(3 * most - most / 2), SessionEndCause::Closed);
+}

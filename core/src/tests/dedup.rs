@@ -299,6 +299,7 @@ fn large_calls_have_small_outcomes() {
         session: id,
         wants: Wants::parse(wants.collect()).unwrap(),
         max_hold_ms: None,
+        open: None,
     });
     let all = call(&machine, 1, all);
     let first = attempt(&mut machine, 0, 1, &all).outcome;

@@ -97,6 +97,7 @@ fn refused_grant_opens_no_session_and_grants_no_other_lock() {
         session: session(2),
         wants: Wants::parse(vec![want("0"), want("a")]).unwrap(),
         max_hold_ms: None,
+        open: None,
     });
     assert_refused(&mut machine, all, incompatible(mode));
 }

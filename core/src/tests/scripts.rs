@@ -16,6 +16,7 @@
 //! tick · open S [ttl= owner= delay=] · renew S… · close S
 //! acquire S LOCK [mode=shared mode=2/5 wait= hold= value=]
 //! alone S LOCK [options of acquire and open]         (opens session S for this lease alone)
+//! opening S LOCK [options of alone]                  (opens the ordinary session S)
 //! reclaim S LOCK owner= [token= arrived= options of alone]   (like alone, and reclaims)
 //! owner-release OWNER LOCK [fence= token=]
 //! all S LOCK LOCK:shared LOCK:2/5 [hold=]            (several locks)
@@ -178,7 +179,7 @@ fn words(line: &str) -> Words<'_> {
 
 fn session_of(name: &str) -> SessionId {
     let number: u128 = name.strip_prefix('s').unwrap().parse().unwrap();
-    SessionId::from_bits(number)
+    SessionId::from_bits(number << 96)
 }
 
 fn bounds(words: &Words<'_>) -> Bounds {

@@ -156,6 +156,7 @@ fn full_token_can_add_nothing_but_keeps_what_it_has() {
             session: one,
             wants: Wants::parse(wants.map(|lock| Want { lock, mode }).collect()).unwrap(),
             max_hold_ms: None,
+            open: None,
         })
     };
 

@@ -8,7 +8,6 @@
 
 mod cluster;
 mod locks;
-mod reuse;
 mod slots;
 
 use std::fmt::Debug;
@@ -49,26 +48,12 @@ where
 /// This is one test, because a planted bug is active in the whole process.
 #[test]
 fn guarantees_hold_in_every_schedule_unless_a_bug_is_planted() {
-    each_rule_for_reusing_a_session_is_needed();
-    assert_eq!(search(reuse::World::Correct), None);
     for world in [locks::REVOCATION, locks::QUEUE] {
         assert_eq!(search(world), None);
     }
     assert_eq!(search(slots::World), None);
     #[cfg(feature = "planted")]
     planted_bugs_are_found();
-}
-
-fn each_rule_for_reusing_a_session_is_needed() {
-    use reuse::World;
-
-    for (world, guarantee) in [
-        (World::ReusesAfterARepetition, reuse::NOTHING_IS_LEFT),
-        (World::CountsLeasesOfAnyRenewal, reuse::NO_FALSE_LOSS),
-        (World::IgnoresRevocationsInOldRenewals, reuse::IS_IN_FORCE),
-    ] {
-        assert_eq!(search(world).map(|(name, _)| name), Some(guarantee));
-    }
 }
 
 #[cfg(feature = "planted")]

@@ -357,6 +357,7 @@ fn large_command(session: SessionId, first: u32, locks: u32) -> Command {
         session,
         wants: Wants::parse(wants.collect()).unwrap(),
         max_hold_ms: None,
+        open: None,
     });
     Command::from(op)
 }

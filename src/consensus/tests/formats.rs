@@ -89,7 +89,32 @@ fn level_2() -> Vec<Op> {
             arrived: Some(u64::from(!reclaim)),
         })
     };
-    vec![acquire(1, true), acquire(2, true), acquire(3, false)]
+    let opening = |number| {
+        Op::Acquire(Acquire {
+            by: Acquirer::Opening(new_session(number)),
+            lock: lock("b"),
+            mode: Mode::Exclusive,
+            wait_ms: 900,
+            max_hold_ms: None,
+            value: String::new(),
+            reclaim: false,
+            arrived: None,
+        })
+    };
+    vec![
+        acquire(1, true),
+        acquire(2, true),
+        acquire(3, false),
+        opening(8),
+        opening(9),
+        opening(9),
+        Op::AcquireAll(AcquireAll {
+            session: session(10),
+            wants: wants(),
+            max_hold_ms: None,
+            open: Some(new_session(10)),
+        }),
+    ]
 }
 
 fn level_1() -> Vec<Op> {
@@ -216,6 +241,7 @@ fn acquisitions() -> Vec<Op> {
             session: session(1),
             wants: wants(),
             max_hold_ms: None,
+            open: None,
         }),
         Op::Abandon(Abandon {
             session: session(2),

@@ -104,6 +104,7 @@ async fn follower_whose_disk_hangs_does_not_block() {
             session,
             wants: Wants::parse(wants).unwrap(),
             max_hold_ms: None,
+            open: None,
         };
         let outcome = send(&leader, Op::AcquireAll(acquire)).await.outcome;
         assert!(matches!(outcome, Outcome::GrantedAll(_)), "{outcome:?}");

@@ -83,6 +83,7 @@ async fn backlog_of_a_token_at_a_follower_delays_neither_its_renewals_nor_other_
         session,
         wants: Wants::parse((0..120).map(want).collect()).unwrap(),
         max_hold_ms: None,
+        open: None,
     });
 
     let mut backlog = [(); 20].map(|()| Box::pin(propose(follower, "a", large.clone())));

@@ -7,6 +7,7 @@ mod batch;
 mod waits;
 mod codes;
 mod leases;
+mod opening;
 mod reclaim;
 mod rules;
 mod browsers;

@@ -369,6 +369,7 @@ fn acquire_all(session: SessionId, rng: &mut Rng) -> Op {
         session,
         wants: Wants::parse(wants.to_vec()).expect("two locks"),
         max_hold_ms: max_hold_ms(rng),
+        open: None,
     })
 }
 

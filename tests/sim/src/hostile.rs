@@ -105,5 +105,6 @@ fn acquire_all(session: SessionId, locks: u64, name_bytes: usize, rng: &mut Rng)
         session,
         wants: Wants::parse(wants.collect()).expect("within the bounds"),
         max_hold_ms: None,
+        open: None,
     })
 }

@@ -165,7 +165,7 @@ fn command(request: RequestId, op: &Op) -> Event {
         Op::Acquire(Acquire { by, lock, .. }) => {
             let (session, ttl_ms) = match by {
                 Acquirer::Session(session) => (Some(*session), None),
-                Acquirer::OneLease(new) => (None, Some(new.ttl.ms())),
+                Acquirer::OneLease(new) | Acquirer::Opening(new) => (None, Some(new.ttl.ms())),
             };
             Event {
                 key: Some(lock.to_string()),

@@ -14,10 +14,26 @@ pub(super) fn caller(op: &Op) -> Option<SessionId> {
             ..
         })
         | Op::Close(Close { session, .. })
-        | Op::AcquireAll(AcquireAll { session, .. })
+        | Op::AcquireAll(AcquireAll {
+            session,
+            open: None,
+            ..
+        })
         | Op::Abandon(Abandon { session, .. })
         | Op::Release(Release { session, .. })
         | Op::SetValue(SetValue { session, .. }) => Some(*session),
+        _ => None,
+    }
+}
+
+/// The session that an acquire opens with an ID of the client's choice.
+pub(super) fn chosen(op: &Op) -> Option<&NewSession> {
+    match op {
+        Op::Acquire(Acquire {
+            by: Acquirer::Opening(new),
+            ..
+        }) => Some(new),
+        Op::AcquireAll(all) => all.open.as_ref(),
         _ => None,
     }
 }
@@ -30,7 +46,7 @@ impl Call {
             return None;
         }
         let mut op = command.op.clone();
-        let mut token_id = TokenId::default();
+        let mut token_id = chosen(&op).map(|new| new.token_id).unwrap_or_default();
         // Each attempt has a different random ID for the session that it opens.
         match &mut op {
             Op::Open(new)
@@ -75,6 +91,7 @@ impl Done {
                 }),
                 Outcome::Granted(grant),
             ) => Some(grant.session),
+            (op, Outcome::Granted(_) | Outcome::GrantedAll(_)) => Some(chosen(op)?.session),
             _ => None,
         }
     }
@@ -90,7 +107,13 @@ impl Naive {
             return reply;
         }
         let outcome = match caller(&command.op) {
-            Some(id) if self.session(id).is_none() => self.gone(id),
+            Some(id) if self.session(id).is_none() => {
+                let is_known = self.ended.iter().any(|(ended, _)| *ended == id);
+                if matches!(command.op, Op::Close(_)) && !is_known {
+                    self.ended.push((id, SessionEndCause::NeverExisted));
+                }
+                self.gone(id)
+            }
             _ => self.execute(&command.op),
         };
         if let Some(call) = call {
@@ -262,7 +285,8 @@ impl Naive {
                 session,
                 wants,
                 max_hold_ms,
-            }) => self.acquire_all(*session, wants, *max_hold_ms),
+                open,
+            }) => self.acquire_all(*session, open.as_ref(), wants, *max_hold_ms),
             Op::Abandon(Abandon {
                 session,
                 lock,
@@ -329,6 +353,7 @@ impl Naive {
                 self.reclaim(new, &wanted, *arrived)
             }
             Acquirer::OneLease(new) => self.acquire_one_lease(new, &wanted),
+            Acquirer::Opening(new) => self.open_and_acquire(new, &wanted),
         }
     }
 
@@ -347,12 +372,31 @@ impl Naive {
     /// The refusal, if this session cannot be opened.
     pub(super) fn refusal_to_open(&self, new: &NewSession) -> Option<Refusal> {
         let used = self.session(new.session).is_some();
-        if used || self.cause(new.session) != SessionEndCause::NeverExisted {
+        if used || self.ended.iter().any(|(ended, _)| *ended == new.session) {
             return Some(Refusal::RequestIdReused);
         }
         (self.sessions.len() >= self.bounds.sessions).then_some(Refusal::Limit {
             limit: Limit::Sessions,
         })
+    }
+
+    /// The refusal, if a session with an ID of the client's choice cannot be opened.
+    pub(super) fn refusal_of_chosen(&self, new: &NewSession) -> Option<Refusal> {
+        let session = new.session;
+        if self.session(session).is_some() {
+            return Some(Refusal::SessionExists);
+        }
+        let is_alike = self
+            .sessions
+            .iter()
+            .any(|it| it.id.short() == session.short());
+        match self.refusal_to_open(new) {
+            refusal if is_alike || refusal == Some(Refusal::RequestIdReused) => {
+                let cause = self.cause(session);
+                Some(Refusal::SessionGone { session, cause })
+            }
+            refusal => refusal,
+        }
     }
 
     pub(super) fn begin(&mut self, new: &NewSession, opened_for: Option<LockName>) {

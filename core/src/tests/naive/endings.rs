@@ -121,9 +121,14 @@ impl Naive {
         }
     }
 
-    /// Calls that shared a wait get their outcome in the order of their sessions and ids.
+    /// Calls that shared a wait get their outcome in the order of their scoped ids.
     fn answer(&mut self, mut calls: Vec<Call>, outcome: &Outcome) {
-        calls.sort_by_key(|call| (call.session, call.id));
+        calls.sort_by_key(|call| {
+            let scope = call
+                .session
+                .map_or(call.token_id.0.into(), SessionId::to_bits);
+            call.id.scoped_to(scope)
+        });
         for call in calls {
             self.remember(call, outcome.clone());
         }
@@ -134,8 +139,18 @@ impl Naive {
     pub(super) fn end_wait(&mut self, ticket: u64, refusal: Option<Refusal>) {
         let at = self.waits.iter().position(|w| w.ticket == ticket).unwrap();
         let wait = self.waits.remove(at);
-        if let Some(refusal) = &refusal {
-            self.answer(wait.calls, &Outcome::Refused(refusal.clone()));
+        let (session, cause) = (wait.session, SessionEndCause::Closed);
+        let has_opened = wait
+            .calls
+            .iter()
+            .any(|call| calls::chosen(&call.op).is_some());
+        let mut outcome = refusal.clone();
+        if has_opened && self.uses(session) == 0 && !self.has_expired(session) {
+            self.ending.push((session, cause));
+            outcome.get_or_insert(Refusal::SessionGone { session, cause });
+        }
+        if let Some(refusal) = outcome {
+            self.answer(wait.calls, &Outcome::Refused(refusal));
         }
         self.freed.push(wait.lock.clone());
         self.emit(EventData::WaitEnded {
@@ -176,9 +191,10 @@ impl Naive {
         session.ended = Some((cause, reason.cloned()));
         self.forget_opening(id);
         self.ended.push((id, cause));
-        if self.ended.len() > limits::ENDED_SESSIONS_MAX {
-            self.ended.remove(0);
-        }
+        assert!(
+            self.ended.len() <= limits::ENDED_SESSIONS_MAX,
+            "see bounds.rs"
+        );
         self.clean_up_ended_session(id);
     }
 

@@ -97,6 +97,18 @@ impl Naive {
         self.enqueue(wait)
     }
 
+    pub(super) fn open_and_acquire(&mut self, new: &NewSession, wanted: &Wanted<'_>) -> Outcome {
+        let refusal = wanted
+            .over_limit()
+            .or_else(|| self.refusal_of_chosen(new))
+            .or_else(|| self.refusal_of_lease(wanted.lock, wanted.mode, wanted.wait_ms));
+        if let Some(refusal) = refusal {
+            return Outcome::Refused(refusal);
+        }
+        self.begin(new, None);
+        self.acquire(new.session, wanted)
+    }
+
     /// Grants a lock to a caller that did not have to wait, and so has no attachment.
     pub(super) fn grant_at_once(&mut self, mut wait: Wait) -> Outcome {
         wait.attachment = 0;
@@ -107,9 +119,13 @@ impl Naive {
     pub(super) fn acquire_all(
         &mut self,
         id: SessionId,
+        open: Option<&NewSession>,
         wants: &Wants,
         max_hold_ms: Option<u64>,
     ) -> Outcome {
+        if let Some(refusal) = open.and_then(|new| self.refusal_of_chosen(new)) {
+            return Outcome::Refused(refusal);
+        }
         let mut missing = vec![];
         for want in wants.iter() {
             if !is_valid(want.mode) {
@@ -142,6 +158,9 @@ impl Naive {
             return Outcome::Refused(refusal);
         }
 
+        if let Some(new) = open {
+            self.begin(new, None);
+        }
         let mut leases = vec![];
         let mut hold_until = None;
         for want in wants.iter() {

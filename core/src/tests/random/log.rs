@@ -190,7 +190,8 @@ impl Log {
             return Op::Open(self.new_session(id));
         }
 
-        match self.rng.random_range(0..126) {
+        match self.rng.random_range(0..140) {
+            126.. => self.opening(),
             123.. => self.release_by_owner(),
             112.. => self.reclaim(),
             100.. => self.keys(),
@@ -226,6 +227,7 @@ impl Log {
                 session: self.session(),
                 wants: self.wants(),
                 max_hold_ms: self.hold(),
+                open: None,
             }),
             65..76 => self.abandon(),
             76..88 => self.release(),
@@ -493,6 +495,26 @@ impl Log {
             return session(self.rng.random_range(98..=self.drawn));
         }
         self.open[self.rng.random_range(0..self.open.len())]
+    }
+
+    /// An acquire that opens a session. Its ID is new, or else known, or differs only at the end.
+    fn opening(&mut self) -> Op {
+        self.drawn += 1;
+        let id = match self.rng.random_range(0..10) {
+            0 => self.session(),
+            1 => SessionId::from_bits(self.session().to_bits() + 1),
+            _ => session(self.drawn),
+        };
+        let new = self.new_session(id);
+        if self.rng.random_bool(0.8) {
+            return self.acquire(Acquirer::Opening(new));
+        }
+        Op::AcquireAll(AcquireAll {
+            session: id,
+            wants: self.wants(),
+            max_hold_ms: self.hold(),
+            open: Some(new),
+        })
     }
 
     fn new_session(&mut self, session: SessionId) -> NewSession {

@@ -27,10 +27,12 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
         }),
         "acquire" => acquire(words, Acquirer::Session(words.session(1))),
         "alone" | "reclaim" => acquire(words, Acquirer::OneLease(words.new_session())),
+        "opening" => acquire(words, Acquirer::Opening(words.new_session())),
         "all" => Op::AcquireAll(AcquireAll {
             session: words.session(1),
             wants: wants(words),
             max_hold_ms: words.number("hold"),
+            open: None,
         }),
         "abandon" => Op::Abandon(Abandon {
             session: words.session(1),

@@ -56,7 +56,7 @@ pub(super) fn needs_event(outcome: &Outcome) -> bool {
 }
 
 pub(super) fn name_of(session: SessionId) -> String {
-    format!("s{}", session.to_bits())
+    format!("s{}", session.to_bits() >> 96)
 }
 
 pub(super) fn outcome(outcome: &Outcome) -> String {
@@ -162,6 +162,7 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::InvariantViolated { lock } => format!("refused invariant_violated {lock}"),
         Refusal::Superseded { lock } => format!("refused {lock} superseded"),
         Refusal::Overtaken => "refused overtaken".to_string(),
+        Refusal::SessionExists => "refused session_exists".to_string(),
         Refusal::Revoked { lock } => format!("refused {lock} revoked"),
         Refusal::KeyChanged { lock } => format!("refused {lock} changed"),
         Refusal::LeaseEnded { lock, fence } => format!("refused lease_ended {lock} fence={fence}"),
@@ -383,6 +384,7 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Refused(Refusal::LeaseEnded { .. }) => "lease_ended".to_string(),
         Outcome::Refused(Refusal::Superseded { .. }) => "superseded".to_string(),
         Outcome::Refused(Refusal::Revoked { .. }) => "revoked".to_string(),
+        Outcome::Refused(Refusal::SessionExists) => "session_exists".to_string(),
         Outcome::Refused(Refusal::Overtaken) => "overtaken".to_string(),
         Outcome::Ring(_) => "ring".to_string(),
         Outcome::KeysChanged => "keys changed".to_string(),
