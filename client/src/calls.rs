@@ -14,6 +14,7 @@ use crate::client::Client;
 use crate::countdown::millis;
 use crate::error::Error;
 use crate::session::{self, Sessions};
+use crate::transport::acquire::Acquiring;
 use crate::transport::connection::{Connection, Method};
 use crate::transport::request::to_json;
 use crate::transport::result::from_json;
@@ -294,9 +295,9 @@ impl Client {
         self.sessions().check_open()?;
         let transport = self.transport();
         let path = route::acquire(valid_name(lock)?);
-        let mut request = transport.request(Method::Post, path, to_json(acquire));
+        let request = transport.request(Method::Post, path, to_json(acquire));
         let wait = Duration::from_millis(acquire.wait_ms.unwrap_or(0));
-        let (_sent, granted) = transport.acquire(&mut request, wait).await?;
+        let (_sent, granted) = Acquiring::new(transport, request, wait).grant().await?;
         Ok(granted)
     }
 

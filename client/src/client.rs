@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{env, fmt};
 
 use crate::error::Error;
-use crate::session::{SessionPool, Sessions};
+use crate::session::Sessions;
 use crate::transport::endpoint::{Endpoint, reject_secrets};
 use crate::transport::endpoints::Endpoints;
 use crate::transport::tls::{Tls, TlsBuilder};
@@ -46,15 +46,15 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Client(Arc<ClientInner>);
 
-/// Closes the client when its last clone is dropped. Background tasks hold only the pool, so they
-/// do not keep the client open.
+/// Closes the client when its last clone is dropped. Background tasks hold only the sessions, so
+/// they do not keep the client open.
 struct ClientInner {
-    pool: Arc<SessionPool>,
+    sessions: Arc<Sessions>,
 }
 
 impl Drop for ClientInner {
     fn drop(&mut self) {
-        self.pool.sessions.close_within(DROP_TIMEOUT);
+        self.sessions.close_within(DROP_TIMEOUT);
     }
 }
 
@@ -238,8 +238,8 @@ impl ClientBuilder {
 
         let endpoints = Endpoints::new(endpoints, self.tls);
         let transport = Transport::new(endpoints, self.token, self.timeouts)?;
-        let pool = SessionPool::new(Sessions::start(transport)?);
-        Ok(Client(Arc::new(ClientInner { pool })))
+        let sessions = Sessions::start(transport)?;
+        Ok(Client(Arc::new(ClientInner { sessions })))
     }
 
     fn parse_endpoint(&self, url: &str) -> Result<Endpoint, Error> {
@@ -325,12 +325,8 @@ impl Client {
         self.sessions().close().await
     }
 
-    pub(crate) fn pool(&self) -> &Arc<SessionPool> {
-        &self.0.pool
-    }
-
     pub(crate) fn sessions(&self) -> &Arc<Sessions> {
-        &self.pool().sessions
+        &self.0.sessions
     }
 
     pub(crate) fn transport(&self) -> &Arc<Transport> {

@@ -66,7 +66,6 @@ mod windows {
     /// freed only when their TTL expires.
     pub(crate) mod liveness {
         use std::future::{Ready, ready};
-        use std::time::Duration;
 
         use lockring_core::SessionId;
 
@@ -78,13 +77,13 @@ mod windows {
 
         impl LivenessRegistry {
             #[expect(clippy::unused_self, reason = "the same call as on Unix")]
-            pub(crate) fn register<T>(
-                &self,
-                _: &T,
-                _: SessionId,
-                _: Duration,
-            ) -> Ready<Option<LivenessEntry>> {
-                ready(None)
+            pub(crate) fn scan_once<T>(&self, _: &T) -> Ready<()> {
+                ready(())
+            }
+
+            #[expect(clippy::unused_self, reason = "the same call as on Unix")]
+            pub(crate) const fn register<T>(&self, _: &T, _: SessionId) -> Option<LivenessEntry> {
+                None
             }
         }
 

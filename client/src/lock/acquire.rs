@@ -1,9 +1,8 @@
 //! Acquires locks, retrying across cluster outages and lost sessions.
 //!
-//! Each *attempt* requests all the locks in a single session, and renews that session while it
-//! waits. If the attempt fails, its session is closed, which undoes any partial acquisition. The
-//! exception is a session whose request was simply rejected as `held` or `delayed`, which can
-//! return to the pool. Within an attempt, the transport retries individual requests.
+//! Each *attempt* requests all the locks in a single session, which its first request opens, and
+//! renews that session while it waits. If the attempt fails, its session is closed, which undoes
+//! any partial acquisition. Within an attempt, the transport retries individual requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +10,21 @@ use std::time::Duration;
 use lockring_core::{SessionId, Want};
 use tokio::time::sleep;
 
-use super::validity::Validity;
+use super::validity::{LockSession, Validity};
 use crate::countdown::{BootTime, countdown_end, millis};
 use crate::error::{Error, LostCause};
 use crate::log::log;
-use crate::session::{LockSession, SessionPool, Settings};
+use crate::session::{Sessions, Settings};
 use crate::transport::Transport;
-use crate::transport::acquire::Grant;
+use crate::transport::acquire::{Acquiring, Grant};
 use crate::transport::connection::Method;
-use crate::transport::request::to_json;
-use crate::transport::result::{from_json, timed_out};
+use crate::transport::request::{Request, to_json};
+use crate::transport::result::{from_json, no_answer, timed_out};
 use crate::transport::retry::Backoff;
 use crate::watch::wait_until;
 use crate::wire::{
-    Acquire, AcquireAll, Closed, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode, Wants, route,
+    Acquire, AcquireAll, Certainty, Closed, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode,
+    OpenSession, SessionEndCause, Wants, route,
 };
 
 /// The maximum `wait_ms` that the server accepts.
@@ -55,7 +55,7 @@ pub(super) struct Options {
 
 /// One call to acquire locks: the requested locks and the caller's options.
 pub(super) struct Acquisition {
-    pub(super) pool: Arc<SessionPool>,
+    pub(super) sessions: Arc<Sessions>,
     pub(super) wants: Wants,
     pub(super) options: Options,
 }
@@ -65,11 +65,8 @@ pub(super) struct AcquiredLeases {
     pub(super) session: SessionId,
     pub(super) leases: Vec<LeaseRow>,
     pub(super) validity: Arc<Validity>,
-    /// A revision from before the first grant, at which the session's event stream starts.
+    /// The revision in which the session was opened, after which the session's events are followed.
     pub(super) revision: Option<u64>,
-    /// Whether a duplicate of an acquire request may still reach the cluster. If so, the session
-    /// must not be reused, because the duplicate could acquire a lock that nobody would release.
-    pub(super) is_in_doubt: bool,
 }
 
 impl AcquiredLeases {
@@ -85,7 +82,7 @@ impl AcquiredLeases {
 
 impl Acquisition {
     pub(super) fn transport(&self) -> &Arc<Transport> {
-        &self.pool.sessions.transport
+        &self.sessions.transport
     }
 
     /// Returns the name of the first lock, for log messages.
@@ -106,8 +103,7 @@ impl Acquisition {
     /// call timeout. An indefinite wait times out only if no node has ever responded.
     ///
     /// Per-request timeouts are not enough, because an acquisition sends multiple requests, whose
-    /// timeouts would add up. If the endpoints are wrong, a call would also wait for the timeouts
-    /// of all the calls that are queued ahead of it to open a session.
+    /// timeouts would add up.
     async fn time_out(&self) -> Error {
         let transport = self.transport();
         let wait = self.options.wait;
@@ -135,21 +131,18 @@ impl Acquisition {
             self.wait_for_dropped_guards().await;
         }
 
-        let mut had_idle_sessions = self.pool.has_idle();
         let mut has_retried_max_hold = false;
-        let mut idle = self.pool.take(&self.options.session);
         let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         let mut queued_session = None;
         loop {
-            let attempt = self.attempt(idle.take(), wait_end, &mut queued_session);
-            let error = match attempt.await {
+            let error = match self.attempt(wait_end, &mut queued_session).await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => error,
             };
 
             // An operator cancelled the wait by terminating its session. Do not rejoin the queue,
             // or the cancelled job could run after a newer one.
-            if error.is_ended_by_operator() && queued_session.is_some() {
+            if error.is_ended_by_operator() && !self.options.is_campaign {
                 return Err(error);
             }
             // The lease ended before the caller could use it. Retry only once, because every
@@ -163,15 +156,15 @@ impl Acquisition {
 
             // Decide whether to retry. If so, the next attempt must start before this deadline.
             let retry_deadline = match (&error, error.code()) {
-                // Our own idle sessions may be the cause: they count toward the quota, and may
-                // belong to an access token that has since been replaced. Close them and retry.
-                (_, Some(ErrorCode::Limit | ErrorCode::Forbidden))
-                    if had_idle_sessions && !error.is_rate_limited() =>
-                {
-                    had_idle_sessions = false;
-                    self.pool.close_idle().await;
-                    continue;
-                }
+                // The wait has timed out, and a renewal has noticed that first. Ask who holds the
+                // lock, even if no time is left.
+                (
+                    Error::Lost(LostCause::Gone {
+                        cause: SessionEndCause::Closed,
+                        ..
+                    }),
+                    _,
+                ) => BootTime::NEVER,
                 // These errors do not indicate whether the lock is free, so even `try_lock`
                 // retries.
                 (Error::Lost(_), _)
@@ -216,7 +209,7 @@ impl Acquisition {
     /// A dropped guard releases its lock in the background. Without this step, a `try_lock`
     /// directly after the drop could overtake that release and find the lock held.
     async fn wait_for_dropped_guards(&self) {
-        let mut dropped = self.pool.dropped.subscribe();
+        let mut dropped = self.sessions.dropped.subscribe();
         let fences: Vec<_> = dropped
             .borrow()
             .iter()
@@ -242,13 +235,14 @@ impl Acquisition {
         }
     }
 
-    /// Makes one attempt to acquire the locks, in the `idle` session or else in a new one.
+    /// Makes one attempt to acquire the locks. Multiple locks are acquired atomically if they are
+    /// all free. Otherwise, they are acquired one at a time in name order, which prevents
+    /// deadlocks.
     ///
     /// `queued_session` persists across attempts. It records the last session that waited for a
     /// lock, which an operator may have terminated in order to cancel the acquisition.
     async fn attempt(
         &self,
-        idle: Option<LockSession>,
         wait_end: BootTime,
         queued_session: &mut Option<SessionId>,
     ) -> Result<(LockSession, AcquiredLeases), Error> {
@@ -257,152 +251,158 @@ impl Acquisition {
             *queued_session = None;
         }
 
-        let is_reused = idle.is_some();
-        let mut session = match idle {
-            Some(idle) => idle,
-            None => self.pool.open(&self.options.session, wait_end).await?,
-        };
-        let validity = Arc::new(Validity::new(session.session.end));
-        let mut acquired = AcquiredLeases {
-            session: session.session.id,
-            leases: Vec::new(),
-            validity: validity.clone(),
-            revision: self.transport().revision(),
-            is_in_doubt: false,
-        };
-
-        let result = tokio::select! {
-            biased;
-            result = self.request_all(&mut acquired, wait_end, is_reused, queued_session) => result,
-            cause = validity.renew(&mut session, &self.wants) => Err(Error::Lost(cause)),
-        };
-        // A restore can bring back a lease that this session has released.
-        let is_released = |lease: &LeaseRow| Some(lease.fence) <= session.released;
-        if acquired.leases.iter().any(is_released) {
-            validity.lose(LostCause::Broken { reason: None });
-        }
-        let error = match (result, validity.loss()) {
-            (Ok(()), None) => return Ok((session, acquired)),
-            (Ok(()), Some(cause)) => Error::Lost(cause),
-            (Err(error), _) => error,
-        };
-
-        let is_reusable = acquired.leases.is_empty() && !acquired.is_in_doubt;
-        match error.code() {
-            Some(ErrorCode::Held | ErrorCode::Delayed) if is_reusable => {
-                *queued_session = None;
-                self.pool.keep(self.options.session.clone(), session);
-            }
-            // The cluster is reachable, so close the session now rather than in the background. Any
-            // locks that this attempt did acquire are then released before the call returns.
-            _ if error.is_held() => {
-                // If the request fails, the session retries in the background.
-                let _ = Box::pin(session.session.close()).await;
-            }
-            _ => {}
-        }
-        Err(error)
-    }
-
-    /// Requests all the locks in one session. Multiple locks are acquired atomically if they are
-    /// all free. Otherwise, they are acquired one at a time in name order, which prevents
-    /// deadlocks.
-    ///
-    /// A reused session also starts with a request that does not wait, in order to distinguish two
-    /// cases. If that request finds the session gone, the session ended while it was idle, and it
-    /// is safe to start over. If the session disappears later, an operator may have cancelled the
-    /// wait.
-    async fn request_all(
-        &self,
-        acquired: &mut AcquiredLeases,
-        wait_end: BootTime,
-        is_reused: bool,
-        queued_session: &mut Option<SessionId>,
-    ) -> Result<(), Error> {
-        if self.wants.len() > 1 || is_reused {
-            match self.try_all(acquired).await {
+        if self.wants.len() > 1 {
+            match Box::pin(self.try_all()).await {
                 Err(error) if error.is_held() && BootTime::now() < wait_end => {}
                 result => return result,
             }
         }
+
+        let wait = || BootTime::now().until(wait_end).min(WAIT_MAX);
+        let first_wait = wait();
+        let first = |id, open| self.request_one(&self.wants[0], id, Some(open), first_wait);
+        let (mut session, mut acquired, first) = self.open::<Granted>(first, first_wait).await?;
         if !self.options.is_campaign {
             *queued_session = Some(acquired.session);
         }
 
+        let mut first = Some(first);
         for want in self.wants.iter() {
-            let wait = BootTime::now().until(wait_end).min(WAIT_MAX);
-            let log_long_wait = async {
-                sleep(LONG_WAIT).await;
-                Box::pin(self.log_holder(want.lock.to_string())).await;
-                std::future::pending().await
-            };
-            let validity = acquired.validity.clone();
-            tokio::select! {
-                biased;
-                result = self.request_one(acquired, want, wait) => result?,
-                // The request may be stuck at a frozen node, which the health checks cannot detect
-                // behind a load balancer.
-                (sent, lease) = validity.granted_by_renewal(want), if !wait.is_zero() => {
-                    acquired.is_in_doubt = true;
-                    acquired.add(sent, lease);
+            let acquiring = first.take().unwrap_or_else(|| {
+                let wait = wait();
+                let request = self.request_one(want, acquired.session, None, wait);
+                Acquiring::new(self.transport(), request, wait)
+            });
+            let result = self.await_grant(&mut session, &mut acquired, acquiring, want);
+            if let Err(error) = result.await {
+                if error.is_held() && !acquired.leases.is_empty() {
+                    // The cluster is reachable, so release the other locks before the call returns.
+                    // If the request fails, the session retries in the background.
+                    let _ = Box::pin(session.session.close()).await;
                 }
-                () = log_long_wait, if wait > LONG_WAIT => {}
+                return Err(error);
             }
         }
-        Ok(())
+        Ok((session, acquired))
     }
 
     /// Requests all the locks atomically, without waiting.
-    async fn try_all(&self, acquired: &mut AcquiredLeases) -> Result<(), Error> {
-        if let [want] = &self.wants[..] {
-            return self.request_one(acquired, want, Duration::ZERO).await;
-        }
-
-        let body = to_json(&AcquireAll {
-            session: acquired.session,
-            locks: self.wants.clone(),
-            max_hold_ms: self.options.max_hold.map(millis),
-        });
-        let path = route::ACQUIRE.to_owned();
-        self.request::<GrantedAll>(acquired, path, body, Duration::ZERO)
-            .await
+    async fn try_all(&self) -> Result<(LockSession, AcquiredLeases), Error> {
+        let request = |session, open| {
+            let body = to_json(&AcquireAll {
+                session,
+                open: Some(open),
+                locks: self.wants.clone(),
+                max_hold_ms: self.options.max_hold.map(millis),
+            });
+            self.request(route::ACQUIRE.to_owned(), body)
+        };
+        let opened = self.open::<GrantedAll>(request, Duration::ZERO);
+        let (mut session, mut acquired, acquiring) = opened.await?;
+        self.await_grant(&mut session, &mut acquired, acquiring, &self.wants[0])
+            .await?;
+        Ok((session, acquired))
     }
 
-    async fn request_one(
+    /// Sends the acquire request that opens a session, until it is granted or queued.
+    async fn open<G: Grant>(
         &self,
-        acquired: &mut AcquiredLeases,
-        want: &Want,
+        request: impl FnOnce(SessionId, OpenSession) -> Request,
         wait: Duration,
+    ) -> Result<(LockSession, AcquiredLeases, Acquiring<'_, G>), Error> {
+        let transport = self.transport();
+        let open = self.sessions.to_wire(&self.options.session)?;
+        let mut session = self.sessions.choose(&self.options.session).await;
+
+        let mut request = request(session.id, open);
+        request.effect = Some(session.may_exist.clone());
+        // The cluster refuses a late duplicate by its session ID. After a long pause, `seen` would
+        // only get the request rejected as stale.
+        request.seen = None;
+        let mut acquiring = Acquiring::new(transport, request, wait);
+        let response = acquiring.poll().await?;
+        let term = response.body.ok_or_else(|| {
+            let why = "the response does not describe the new session";
+            no_answer(&transport.endpoints.pick(), wait, why, Certainty::Unknown)
+        })?;
+        session.start(response.sent, term);
+
+        let acquired = AcquiredLeases {
+            session: session.id,
+            leases: Vec::new(),
+            validity: Arc::new(Validity::new(session.end)),
+            revision: response.revision,
+        };
+        let registration = self
+            .sessions
+            .renewals
+            .add(session.id, session.ttl, session.end);
+        Ok((
+            LockSession {
+                session,
+                registration,
+            },
+            acquired,
+            acquiring,
+        ))
+    }
+
+    /// Renews the session until a request for `want` is granted, and adds the leases to `acquired`.
+    async fn await_grant<G: Grant>(
+        &self,
+        session: &mut LockSession,
+        acquired: &mut AcquiredLeases,
+        acquiring: Acquiring<'_, G>,
+        want: &Want,
     ) -> Result<(), Error> {
+        let log_long_wait = async {
+            sleep(LONG_WAIT).await;
+            Box::pin(self.log_holder(want.lock.to_string())).await;
+            std::future::pending().await
+        };
+        let validity = acquired.validity.clone();
+        tokio::select! {
+            biased;
+            granted = acquiring.grant() => {
+                let (sent, grant) = granted?;
+                acquired.add(sent, grant);
+            }
+            // The request may be stuck at a frozen node, which the health checks cannot detect
+            // behind a load balancer.
+            (sent, lease) = validity.granted_by_renewal(want) => acquired.add(sent, lease),
+            cause = validity.renew(session, &self.wants) => return Err(Error::Lost(cause)),
+            () = log_long_wait => {}
+        }
+        validity
+            .loss()
+            .map_or(Ok(()), |cause| Err(Error::Lost(cause)))
+    }
+
+    fn request_one(
+        &self,
+        want: &Want,
+        session: SessionId,
+        open: Option<OpenSession>,
+        wait: Duration,
+    ) -> Request {
         let body = to_json(&Acquire {
-            session: Some(acquired.session),
+            session: Some(session),
+            open,
             mode: (want.mode != Mode::Exclusive).then_some(want.mode),
             wait_ms: Some(millis(wait)),
             max_hold_ms: self.options.max_hold.map(millis),
             value: self.options.value.clone(),
             ..Acquire::default()
         });
-        let path = route::acquire(want.lock.as_str());
-        self.request::<Granted>(acquired, path, body, wait).await
+        self.request(route::acquire(want.lock.as_str()), body)
     }
 
-    /// Sends an acquire request, and adds the granted leases to `acquired`.
-    async fn request<G: Grant>(
-        &self,
-        acquired: &mut AcquiredLeases,
-        path: String,
-        body: Vec<u8>,
-        wait: Duration,
-    ) -> Result<(), Error> {
+    fn request(&self, path: String, body: Vec<u8>) -> Request {
         let mut request = self.transport().request(Method::Post, path, body);
         // A single endpoint may be a load balancer, which would send the health checks to other
         // nodes. If the request gets stuck, a renewal reports the grant instead.
         request.checks_health = self.transport().endpoints.len() > 1;
-        let granted = self.transport().acquire::<G>(&mut request, wait).await;
-        acquired.is_in_doubt |= request.is_in_doubt;
-        let (sent, grant) = granted?;
-        acquired.add(sent, grant);
-        Ok(())
+        request
     }
 
     async fn log_holder(&self, lock: String) {

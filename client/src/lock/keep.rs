@@ -11,12 +11,12 @@ use tokio::sync::oneshot;
 
 use super::acquire::{AcquiredLeases, Acquisition};
 use super::events;
-use super::validity::Validity;
+use super::validity::{LockSession, Validity};
 use crate::countdown::{DRIFT_DIVISOR, millis, sleep_until};
 use crate::error::{Error, LostCause};
 use crate::log::log;
+use crate::session::WorkGuard;
 use crate::session::liveness::LivenessEntry;
-use crate::session::{LockSession, WorkGuard};
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
 use crate::transport::result::from_json;
@@ -131,7 +131,11 @@ impl Acquisition {
                 // The leases may still exist in the cluster, and the holder may still be working.
                 // Ending the session now could hand the locks to another client too early, so wait
                 // until the guard is gone or the full TTL has passed, even if the client closes.
-                let mut session = session.stop_renewing();
+                let LockSession {
+                    mut session,
+                    registration,
+                } = session;
+                drop(registration);
                 // The local deadline, `session.end`, is 1% of the TTL early to allow for clock
                 // drift. Add that 1% back in order to wait for the full TTL.
                 let expiry = session.end.plus(session.ttl / DRIFT_DIVISOR);
@@ -157,10 +161,10 @@ impl Acquisition {
         }
     }
 
-    /// Releases the locks of a dropped guard. The locks are listed in the pool's `dropped` map in
-    /// the meantime, so that a `try_lock` can wait for the release.
+    /// Releases the locks of a dropped guard. The locks are listed in `Sessions::dropped` in the
+    /// meantime, so that a `try_lock` can wait for the release.
     async fn release_dropped(&self, session: LockSession, acquired: &AcquiredLeases) {
-        let dropped = &self.pool.dropped;
+        let dropped = &self.sessions.dropped;
         dropped.send_modify(|dropped| {
             for lease in &acquired.leases {
                 dropped.insert(lease.fence, lease.lock.clone());
@@ -179,48 +183,32 @@ impl Acquisition {
     /// thereby still releases the locks.
     async fn release(
         &self,
-        mut session: LockSession,
+        session: LockSession,
         acquired: &AcquiredLeases,
         once_per: Option<Duration>,
     ) -> Result<(), Error> {
-        let [lease] = &*acquired.leases else {
-            // Closing the session releases all of its locks atomically.
-            let closed = session.session.close().await.map_err(as_loss)?;
-            // If the response lists too few locks, a lease had already ended. The list is capped at
-            // `LISTED_MAX` entries.
-            let had_all = closed.released.len() >= acquired.leases.len().min(LISTED_MAX);
-            if !had_all && !closed.replayed {
-                return Err(Error::Lost(LostCause::Broken { reason: None }));
-            }
-            return Ok(());
-        };
-
-        let body = to_json(&Release {
-            session: Some(acquired.session),
-            owner: None,
-            fence: Some(lease.fence),
-            once_per_ms: once_per.map(millis),
-        });
-        let transport = self.transport();
-        let path = route::release(lease.lock.as_str());
-        let mut request = transport.request(Method::Post, path, body);
-
-        // Keep renewing, because the release may be queued behind thousands of other requests.
-        let renew = async {
-            while session.renewed().await.is_ok() {}
-            std::future::pending().await
-        };
-        tokio::select! {
-            biased;
-            released = transport.call(&mut request, from_json::<Released>) => {
-                released.map_err(as_loss)?;
-            }
-            () = renew => {}
+        // Closing a session cannot start a period.
+        if let (Some(period), [lease]) = (once_per, &*acquired.leases) {
+            let body = to_json(&Release {
+                session: Some(acquired.session),
+                owner: None,
+                fence: Some(lease.fence),
+                once_per_ms: Some(millis(period)),
+            });
+            let transport = self.transport();
+            let path = route::release(lease.lock.as_str());
+            let mut request = transport.request(Method::Post, path, body);
+            let released = transport.call(&mut request, from_json::<Released>).await;
+            return released.map(drop).map_err(as_loss);
         }
 
-        if !acquired.is_in_doubt && !request.is_in_doubt {
-            session.released = Some(lease.fence);
-            self.pool.keep(self.options.session.clone(), session);
+        drop(session.registration);
+        let closed = session.session.close().await.map_err(as_loss)?;
+        // A lease that the response does not list had already ended, unless the list is incomplete.
+        let is_listed = |lease: &LeaseRow| closed.released.iter().any(|it| it.fence == lease.fence);
+        let is_complete = !closed.replayed && closed.released.len() < LISTED_MAX;
+        if is_complete && !acquired.leases.iter().all(is_listed) {
+            return Err(Error::Lost(LostCause::Broken { reason: None }));
         }
         Ok(())
     }

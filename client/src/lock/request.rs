@@ -207,7 +207,7 @@ impl<G> LockRequest<G> {
             .map(parse_want)
             .collect::<Result<_, _>>()?;
         let acquisition = Acquisition {
-            pool: client.pool().clone(),
+            sessions: client.sessions().clone(),
             wants: Wants::parse(wants).map_err(|error| Error::invalid("locks", error))?,
             options,
         };

@@ -21,10 +21,11 @@ use std::time::{Duration, Instant};
 use lockring_core::Want;
 use tokio::sync::Notify;
 
-use crate::countdown::{BootTime, countdown_end, sleep_until};
+use crate::countdown::{BootTime, countdown_end, lifetime, sleep_until};
 use crate::error::{Error, LostCause};
 use crate::locked;
-use crate::session::LockSession;
+use crate::session::Session;
+use crate::session::renewals::Registration;
 use crate::wire::{GrantedLease, HeldLease, LeaseCheck, LeaseRow, Wants};
 
 /// An operator's request to release a lock.
@@ -35,6 +36,13 @@ pub struct Revocation {
     pub reason: String,
     /// When the lease will end unless it is released first.
     pub deadline: Instant,
+}
+
+/// The session of an acquisition, together with its membership in the renewal group.
+#[derive(Debug)]
+pub(super) struct LockSession {
+    pub(super) session: Session,
+    pub(super) registration: Registration,
 }
 
 /// The state of an acquisition's leases, shared between the guard and the background task.
@@ -135,9 +143,7 @@ impl Validity {
         self.update(|state| state.check.awaited = Some(want.lock.clone()));
         self.wait_for_state(|state| {
             let (sent, lease) = state.reported.as_ref()?;
-            // A restore can bring back a queued request of an earlier acquisition.
-            let is_wanted = lease.lock == want.lock && lease.mode == want.mode;
-            is_wanted.then(|| (*sent, (**lease).clone()))
+            (lease.lock == want.lock).then(|| (*sent, (**lease).clone()))
         })
         .await
     }
@@ -207,20 +213,24 @@ impl Validity {
         }
     }
 
-    /// Waits for the next renewal response and applies it. In a reused session, the renewal may
-    /// have been sent during an earlier acquisition.
+    /// Waits for the next renewal response and applies it.
     async fn apply_next_renewal(&self, session: &mut LockSession, wants: &Wants) {
-        let (sent, renewed) = match session.renewed().await {
+        let (sent, renewed) = match session.registration.next().await {
             Ok(response) => (response.sent, response.body),
-            Err(cause) => return self.lose(cause),
+            Err(error) => {
+                if let Some(cause) = error.session_lost() {
+                    self.lose(cause);
+                }
+                return;
+            }
         };
-        let is_current = |fence| session.released.is_none_or(|released| fence > released);
+        let end = countdown_end(sent, lifetime(renewed.expires_in_ms));
+        session.session.end = session.session.end.max(end);
+
         for lease in &renewed.revoked {
             // Ignore revocations of other leases. The command that `lockring exec` runs can acquire
-            // additional locks in this session, and a late response can list a lease from an
-            // earlier acquisition.
-            let is_wanted = wants.iter().any(|want| want.lock == lease.lock);
-            if is_wanted && is_current(lease.fence) {
+            // additional locks in this session.
+            if wants.iter().any(|want| want.lock == lease.lock) {
                 self.revoke(lease.reason.as_str(), sent, lease.ends_in_ms);
             }
         }
@@ -230,7 +240,7 @@ impl Validity {
             if held.iter().any(|it| renewed.missing.contains(&it.fence)) {
                 state.lost = Some(LostCause::Broken { reason: None });
             }
-            if let Some(lease) = renewed.granted.filter(|lease| is_current(lease.fence)) {
+            if let Some(lease) = renewed.granted {
                 state.reported = Some((sent, Box::new(lease)));
             }
         });

@@ -51,7 +51,7 @@ impl Heartbeat {
             owner: Some(owner.to_owned()),
             lock_delay: None,
         };
-        let session = client.sessions().open(&settings, None).await?;
+        let session = client.sessions().open(&settings).await?;
         Ok(Arc::new(Self {
             id: session.id,
             end: AtomicU64::new(session.end.nanos()),

@@ -39,11 +39,13 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{process, report_death};
+use super::{Sessions, process, report_death};
 use crate::error::Error;
 use crate::locked;
 use crate::log::log;
 use crate::transport::Transport;
+use crate::transport::connection::Method;
+use crate::wire::route;
 
 /// The environment variable that overrides the directory, which must be on a tmpfs. An empty value
 /// disables liveness files.
@@ -54,6 +56,8 @@ const NEW_EXTENSION: &str = "new";
 pub(crate) const REPORTS_MAX: usize = 32;
 /// The maximum time that a client's first session waits for the initial scan for dead processes.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a file is kept after its creation, even if it lists no session.
+const LIFETIME_MIN: Duration = Duration::from_secs(1);
 /// The length of a session's line: 32 hex characters and a newline.
 const LINE_BYTES: usize = 33;
 /// The maximum number of bytes to read from a file, which is enough for 500,000 sessions.
@@ -99,33 +103,31 @@ struct Lines {
 }
 
 impl LivenessRegistry {
-    /// Adds a session to the liveness file. Returns `None` if no liveness file can be used.
-    ///
-    /// For the client's first session, this method also scans for dead processes and reports them,
-    /// which takes at most a quarter of the session's `lifetime`.
-    pub(crate) async fn register(
+    /// Reports the dead processes of this host, unless an earlier call has done so.
+    pub(crate) async fn scan_once(&self, transport: &Arc<Transport>) {
+        #[cfg(test)]
+        if crate::tests::simulated_nanos().is_some() {
+            return;
+        }
+        let scan = async || {
+            // The scan is best effort. A session that it fails to report expires after its TTL.
+            let _ = timeout(SCAN_TIMEOUT, tokio::spawn(report_deaths(transport.clone()))).await;
+        };
+        self.initial_scan.get_or_init(scan).await;
+    }
+
+    /// Adds a session to the client's liveness file. Returns `None` if there is no such file.
+    pub(crate) fn register(
         &self,
-        transport: &Arc<Transport>,
+        sessions: &Sessions,
         session: SessionId,
-        lifetime: Duration,
     ) -> Option<LivenessEntry> {
         #[cfg(test)]
         if crate::tests::simulated_nanos().is_some() {
             return None;
         }
-        let cluster = transport.endpoints.cluster_number()?;
-        let created = async {
-            let directory = directory()?;
-            let scan = async || {
-                let files = files(&directory, cluster).unwrap_or_default();
-                let scan_timeout = SCAN_TIMEOUT.min(lifetime / 4);
-                // The scan is best effort. A session that it fails to report expires after its TTL.
-                let _ = timeout(scan_timeout, report_deaths(transport, files)).await;
-            };
-            self.initial_scan.get_or_init(scan).await;
-            self.add_session(&directory, cluster, session)
-        };
-        match created.await {
+        let cluster = sessions.transport.endpoints.cluster_number()?;
+        match self.add_session(sessions, cluster, session) {
             Ok(entry) => Some(entry),
             Err(error) => {
                 log!(DEBUG, %error, "cannot create a liveness file");
@@ -134,21 +136,31 @@ impl LivenessRegistry {
         }
     }
 
+    /// Adds a session to the current file, or to a new one if that has been deleted.
     fn add_session(
         &self,
-        directory: &Path,
+        sessions: &Sessions,
         cluster: u64,
         session: SessionId,
     ) -> io::Result<LivenessEntry> {
+        let line = format!("{session}\n");
         let mut current = locked(&self.file);
         if let Some(file) = current.upgrade()
-            && let Some(entry) = file.add(session)?
+            && let Some(entry) = file.add(&line)?
         {
             return Ok(entry);
         }
-        let file = Arc::new(LivenessFile::create(directory, cluster, session)?);
+        let file = Arc::new(LivenessFile::create(&directory()?, cluster, session)?);
         *current = Arc::downgrade(&file);
-        Ok(file.add(session)?.expect("a new file is not deleted"))
+
+        // A blank line keeps the file, so that a caller does not create one for each lock.
+        let placeholder = file.add(&format!("{:1$}\n", "", LINE_BYTES - 1))?;
+        let mut work = sessions.start_work();
+        sessions.spawn(async move {
+            let _ = timeout(LIFETIME_MIN, work.stopped()).await;
+            drop(placeholder);
+        });
+        Ok(file.add(&line)?.expect("a new file is not deleted"))
     }
 }
 
@@ -227,14 +239,13 @@ impl LivenessFile {
     }
 
     /// Adds a session to the file. Returns `None` if the file has already been deleted.
-    fn add(self: &Arc<Self>, session: SessionId) -> io::Result<Option<LivenessEntry>> {
+    fn add(self: &Arc<Self>, line: &str) -> io::Result<Option<LivenessEntry>> {
         let mut lines = locked(&self.lines);
         if lines.is_deleted {
             return Ok(None);
         }
 
         let offset = lines.free.pop().unwrap_or(lines.end);
-        let line = format!("{session}\n");
         self.handle.write_all_at(line.as_bytes(), offset)?;
         lines.end = lines.end.max(offset + LINE_BYTES as u64);
         lines.used += 1;
@@ -334,8 +345,37 @@ fn create_private(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks the files concurrently, and reports the processes that are dead. Ignores errors.
-async fn report_deaths(transport: &Arc<Transport>, files: Vec<PathBuf>) {
+/// Reports the processes of this cluster that are dead. Ignores errors.
+async fn report_deaths(transport: Arc<Transport>) {
+    let Ok(directory) = directory() else {
+        return;
+    };
+    // The names of the files start with the cluster ID. Asking for that costs a round trip, so
+    // first look whether any process has died at all.
+    let mut has_dead_sessions = false;
+    for path in fs::read_dir(&directory).into_iter().flatten().flatten() {
+        let path = path.path();
+        if path.extension().is_none()
+            && let Some((sessions, _locked)) = sessions_if_dead(&path)
+        {
+            if sessions.is_empty() {
+                let _ = fs::remove_file(path);
+            } else {
+                has_dead_sessions = true;
+            }
+        }
+    }
+    if !has_dead_sessions {
+        return;
+    }
+    let unknown = route::session(SessionId::from_bits(0));
+    let mut request = transport.request(Method::Get, unknown, Vec::new());
+    let _ = transport.call(&mut request, |_, _| Ok(())).await;
+    let Some(cluster) = transport.endpoints.cluster_number() else {
+        return;
+    };
+
+    let files = files(&directory, cluster).unwrap_or_default();
     let permits = Arc::new(Semaphore::new(REPORTS_MAX));
     let reports = files.into_iter().map(|path| {
         let transport = transport.clone();

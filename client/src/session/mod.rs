@@ -1,24 +1,23 @@
-//! Opens and closes a client's sessions. A session belongs to one acquisition or ring member at a
-//! time.
+//! Opens and closes a client's sessions. A session belongs to one acquisition or ring member.
 //!
 //! Dropping a [`Session`] closes it in the background, which releases its locks and cancels its
 //! queued requests. Code that fails or is cancelled therefore needs no explicit cleanup.
 
 #[cfg(unix)]
 pub(crate) mod liveness;
-mod pool;
 #[cfg(unix)]
 mod process;
 pub(crate) mod renewals;
 pub(crate) mod thread;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lockring_core::{Owner, SessionId};
+use lockring_core::{Fence, LockName, Owner, SessionId};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::countdown::{BootTime, countdown_end, lifetime, millis};
@@ -30,11 +29,11 @@ use crate::transport::Transport;
 use crate::transport::connection::Method;
 use crate::transport::request::to_json;
 use crate::transport::result::{from_json, no_answer};
-use crate::transport::retry::Backoff;
+use crate::transport::retry::{Backoff, new_session_id};
 use crate::watch::wait_until;
-use crate::wire::{Certainty, Closed, OpenSession, Opened, route};
+use crate::wire::{Certainty, Closed, OpenSession, Opened, SessionTerm, route};
 use liveness::{LivenessEntry, LivenessRegistry};
-pub(crate) use pool::{LockSession, SessionPool};
+use renewals::RenewalGroup;
 use thread::{BackgroundRuntime, block_for};
 
 /// The delay before retrying after a failure to close a session.
@@ -48,7 +47,7 @@ const CLOSE_INCOMPLETE_MESSAGE: &str = "the client closed before all releases we
     those locks may remain held until their TTL expires";
 
 /// The settings of a session. A field that is `None` takes its default value.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) ttl: Option<Duration>,
     pub(crate) owner: Option<String>,
@@ -60,6 +59,11 @@ pub(crate) struct Settings {
 #[derive(Debug)]
 pub(crate) struct Sessions {
     pub(crate) transport: Arc<Transport>,
+    /// Renews the sessions of locks.
+    pub(crate) renewals: Arc<RenewalGroup>,
+    /// The locks whose guards were dropped and whose release is still in flight.
+    pub(crate) dropped: watch::Sender<BTreeMap<Fence, LockName>>,
+    default_owner: Option<Owner>,
     background: BackgroundRuntime,
     /// The ID of the process that started the background thread, used to detect a fork.
     process_id: u32,
@@ -91,6 +95,9 @@ impl Sessions {
     pub(crate) fn start(transport: Arc<Transport>) -> Result<Arc<Self>, Error> {
         let failed = |error| Error::invalid("client thread", format!("cannot start: {error}"));
         Ok(Arc::new(Self {
+            renewals: RenewalGroup::new(&transport),
+            dropped: watch::Sender::default(),
+            default_owner: default_owner(),
             transport,
             background: BackgroundRuntime::start().map_err(failed)?,
             process_id: std::process::id(),
@@ -190,70 +197,53 @@ impl Sessions {
         }
     }
 
-    /// Opens a session, holding the admission `permit` until the request has completed.
+    /// Converts settings to the format of a request.
+    pub(crate) fn to_wire(&self, settings: &Settings) -> Result<OpenSession, Error> {
+        let owner = settings.owner.as_deref().map(Owner::parse).transpose();
+        let owner = owner.map_err(|error| Error::invalid("owner", error))?;
+        Ok(OpenSession {
+            ttl_ms: settings.ttl.map(millis),
+            owner: owner.or_else(|| self.default_owner.clone()),
+            lock_delay_ms: settings.lock_delay.map(millis),
+            no_expiry: None,
+        })
+    }
+
+    /// Returns a session with a new ID, for an acquire request to open.
+    pub(crate) async fn choose(self: &Arc<Self>, settings: &Settings) -> Session {
+        self.liveness_registry.scan_once(&self.transport).await;
+        Session {
+            sessions: self.clone(),
+            id: new_session_id(),
+            ttl: settings.ttl.unwrap_or(self.transport.timeouts.call),
+            end: BootTime::now(),
+            liveness: None,
+            may_exist: Arc::default(),
+            end_path: route::session,
+            work: Some(self.start_work()),
+        }
+    }
+
+    /// Opens a session without a lock.
     ///
     /// If the future is dropped, the attempt in flight continues, and any session that it opens is
     /// closed again. A failed attempt is then not retried: under a rate limit, retries for
     /// cancelled callers would use up the quota of the callers that are still waiting.
-    pub(crate) async fn open(
-        self: &Arc<Self>,
-        settings: &Settings,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<Session, Error> {
-        let owner = settings
-            .owner
-            .as_deref()
-            .map(Owner::parse)
-            .transpose()
-            .map_err(|error| Error::invalid("owner", error))?;
-        let open = OpenSession {
-            ttl_ms: settings.ttl.map(millis),
-            owner: owner.or_else(default_owner),
-            lock_delay_ms: settings.lock_delay.map(millis),
-            no_expiry: None,
-        };
-
+    pub(crate) async fn open(self: &Arc<Self>, settings: &Settings) -> Result<Session, Error> {
+        let open = self.to_wire(settings)?;
+        let settings = settings.clone();
         let sessions = self.clone();
         let work = self.start_work();
         self.check_open()?;
         let (mut caller, opened) = oneshot::channel();
         self.spawn(async move {
-            let session = sessions.send_open(&open, work, caller.closed()).await;
+            let session = sessions.choose(&settings).await;
+            let session = session.open(&open, caller.closed()).await;
             // If the caller is gone, the session is dropped, which closes it.
             let _ = caller.send(session);
-            drop(permit);
+            drop(work);
         });
         opened.await.unwrap_or(Err(Error::Closed))
-    }
-
-    async fn send_open(
-        self: Arc<Self>,
-        open: &OpenSession,
-        work: WorkGuard,
-        abandoned: impl Future<Output = ()>,
-    ) -> Result<Session, Error> {
-        let transport = &self.transport;
-        let path = route::SESSIONS.to_owned();
-        let mut request = transport.request(Method::Post, path, to_json(open));
-        let response = transport
-            .call_until(&mut request, from_json::<Opened>, abandoned)
-            .await?;
-
-        let id = response.body.session;
-        let ttl = lifetime(response.body.ttl_ms);
-        Ok(Session {
-            id,
-            ttl,
-            end: countdown_end(response.sent, lifetime(response.body.expires_in_ms)),
-            liveness: self
-                .liveness_registry
-                .register(transport, id, ttl)
-                .await
-                .map(Arc::new),
-            on_drop: OnDrop::Close,
-            sessions: self,
-            work: Some(work),
-        })
     }
 
     /// Sends the request that ends a session. Once the session is known to have ended, removes it
@@ -308,7 +298,7 @@ fn default_owner() -> Option<Owner> {
     Owner::parse(&format!("{host}/{}", std::process::id())).ok()
 }
 
-/// An open session. The code that owns this value is responsible for renewing the session.
+/// A session. The code that owns this value is responsible for renewing the session.
 #[derive(Debug)]
 pub(crate) struct Session {
     sessions: Arc<Sessions>,
@@ -317,30 +307,53 @@ pub(crate) struct Session {
     /// The session's local deadline.
     pub(crate) end: BootTime,
     pub(crate) liveness: Option<Arc<LivenessEntry>>,
-    on_drop: OnDrop,
+    /// Whether the session must be closed. See [`crate::transport::request::Request::effect`].
+    pub(crate) may_exist: Arc<AtomicBool>,
+    /// Builds the path of the request that is sent when this value is dropped.
+    end_path: fn(SessionId) -> String,
     /// Makes the client's shutdown wait for this session, which can outlive the task that opened
     /// it.
     work: Option<WorkGuard>,
 }
 
-/// The request that is sent when a [`Session`] is dropped.
-#[derive(Debug)]
-enum OnDrop {
-    Close,
-    /// See [`Session::give_up`].
-    GiveUp,
-    /// The session has already been closed.
-    Nothing,
-}
-
 impl Session {
+    async fn open(
+        mut self,
+        open: &OpenSession,
+        abandoned: impl Future<Output = ()>,
+    ) -> Result<Self, Error> {
+        let transport = &self.sessions.transport;
+        let path = route::SESSIONS.to_owned();
+        let mut request = transport.request(Method::Post, path, to_json(open));
+        let response = transport
+            .call_until(&mut request, from_json::<Opened>, abandoned)
+            .await?;
+
+        self.id = response.body.session;
+        let term = SessionTerm {
+            ttl_ms: response.body.ttl_ms,
+            expires_in_ms: response.body.expires_in_ms,
+        };
+        self.start(response.sent, term);
+        Ok(self)
+    }
+
+    /// Records that the request that was sent at `sent` has opened the session.
+    pub(crate) fn start(&mut self, sent: BootTime, term: SessionTerm) {
+        self.ttl = lifetime(term.ttl_ms);
+        self.end = countdown_end(sent, lifetime(term.expires_in_ms));
+        self.may_exist.store(true, Ordering::Relaxed);
+        let registry = &self.sessions.liveness_registry;
+        self.liveness = registry.register(&self.sessions, self.id).map(Arc::new);
+    }
+
     /// Closes the session, which releases its locks. On error, the `Drop` implementation retries in
     /// the background.
-    pub(crate) async fn close(mut self) -> Result<Closed, Error> {
+    pub(crate) async fn close(self) -> Result<Closed, Error> {
         let path = route::session(self.id);
         let liveness = self.liveness.as_deref();
         let closed = self.sessions.send_end(path, liveness).await?;
-        self.on_drop = OnDrop::Nothing;
+        self.may_exist.store(false, Ordering::Relaxed);
         Ok(closed)
     }
 
@@ -355,18 +368,17 @@ impl Session {
     /// Abandons the session in the background. The cluster treats the session's locks as lost
     /// rather than released, so their lock delay applies.
     pub(crate) fn give_up(mut self) {
-        self.on_drop = OnDrop::GiveUp;
+        self.end_path = route::give_up_session;
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let path = match self.on_drop {
-            OnDrop::Close => route::session(self.id),
-            OnDrop::GiveUp => route::give_up_session(self.id),
-            OnDrop::Nothing => return,
-        };
+        if !self.may_exist.load(Ordering::Relaxed) {
+            return;
+        }
 
+        let path = (self.end_path)(self.id);
         let sessions = self.sessions.clone();
         let liveness = self.liveness.take();
         let work = sessions.start_work();

@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::countdown::{BootTime, countdown_start, sleep_until};
+use crate::countdown::{BootTime, countdown_start, millis, sleep_until};
 use crate::error::{Error, LostCause};
 use crate::locked;
 use crate::log::log;
@@ -33,7 +33,7 @@ use crate::transport::Transport;
 use crate::transport::connection::Method;
 use crate::transport::endpoints::Server;
 use crate::transport::request::{Pool, to_json};
-use crate::transport::result::{TimedResponse, from_json, timed_out};
+use crate::transport::result::{TimedResponse, from_json, no_answer, timed_out};
 use crate::transport::retry::jittered;
 use crate::wire::{Certainty, LeaseCheck, Problem, RenewSessions, Renewed, SessionsRenewed, route};
 
@@ -54,9 +54,12 @@ const DUE_DIVISOR: u32 = 3;
 const ELIGIBLE_DIVISOR: u32 = 6;
 /// A round's hedge delay is its shortest TTL divided by this value, up to the attempt timeout.
 const HEDGE_DIVISOR: u32 = 6;
-/// The maximum number of hedged requests for one late request. If each request reaches a frozen
-/// node with a probability of one third, all of them do so in one case out of 6,561.
+/// The maximum number of hedged requests for one late request to a single endpoint. If each reaches
+/// a frozen node with a probability of one third, all of them do so in one case out of 6,561.
 const HEDGES_MAX: u32 = 8;
+/// A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake,
+/// and a node that resumes after a stall skips those of closed connections.
+const OPEN_HEDGES_MAX: usize = 3;
 /// An attempt sends at most one hedged request for each such interval in its hedge delay.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(100);
 /// A session's retry delay is its TTL divided by this value, up to [`RETRY_DELAY_MAX`].
@@ -189,14 +192,21 @@ impl RenewalGroup {
         let hedge_delay = (shortest_ttl / HEDGE_DIVISOR).min(self.transport.timeouts.attempt);
 
         let hedges = if self.is_prompt.load(Relaxed) {
-            (1..=HEDGES_MAX).rfind(|count| HEDGE_INTERVAL * *count <= hedge_delay)
+            let other_endpoints = self.transport.endpoints.len() - 1;
+            (1..=HEDGES_MAX)
+                .filter(|count| other_endpoints == 0 || *count as usize <= other_endpoints)
+                .rfind(|count| HEDGE_INTERVAL * *count <= hedge_delay)
         } else {
             None
         };
         // The hedged requests take up to another hedge delay.
         let fails_at = now.plus(hedge_delay * hedges.map_or(1, |_| 2));
 
-        let mut batches = vec![RenewSessions::default()];
+        let empty = RenewSessions {
+            brief: Some(true),
+            ..RenewSessions::default()
+        };
+        let mut batches = vec![empty.clone()];
         let mut bytes = 0;
         for (session, schedule) in schedules
             .iter_mut()
@@ -207,7 +217,7 @@ impl RenewalGroup {
             schedule.attempted_at = now;
             let size = SESSION_BYTES + to_json(&schedule.check).len();
             if bytes + size > BODY_BYTES_MAX {
-                batches.push(RenewSessions::default());
+                batches.push(empty.clone());
                 bytes = 0;
             }
             bytes += size;
@@ -268,8 +278,12 @@ impl RenewalGroup {
         let hedge = async {
             // Dropping the set cancels its requests.
             let mut requests = JoinSet::new();
+            let mut copies = Vec::new();
             for nth in (0..hedges).take_while(|_| self.contains_any(sessions)) {
-                requests.spawn(send(endpoints.pick_nth(nth as usize)));
+                copies.push(requests.spawn(send(endpoints.pick_nth(nth as usize))));
+                if let Some(old) = copies.iter().nth_back(OPEN_HEDGES_MAX) {
+                    old.abort();
+                }
                 let interval = jittered(hedge_delay / hedges);
                 if let Ok(results) = timeout(interval, first_success(&mut requests)).await {
                     return Ok(results);
@@ -322,12 +336,35 @@ impl RenewalGroup {
         }
 
         request.body = to_json(batch);
-        let TimedResponse { sent, body } = self
+        let TimedResponse {
+            sent,
+            revision,
+            body,
+        } = self
             .transport
             .send::<SessionsRenewed>(server, &request, from_json, certainty)
             .await?;
 
-        let results = body.sessions.into_iter().map(|row| {
+        if body.sessions.len() + body.omitted.unwrap_or(0) != batch.sessions.len() {
+            let why = "the response does not account for all sessions";
+            return Err(no_answer(server, request.timeout, why, Certainty::Unknown));
+        }
+
+        let schedules = locked(&self.schedules);
+        let mut rows = body.sessions.into_iter().peekable();
+        let results = batch.sessions.iter().map(|session| {
+            let Some(row) = rows.next_if(|row| row.session == *session) else {
+                let ttl = schedules.get(session).map(|schedule| schedule.ttl);
+                let body = Renewed {
+                    expires_in_ms: Some(millis(ttl.unwrap_or_default())),
+                    ..Renewed::default()
+                };
+                return Ok(TimedResponse {
+                    sent,
+                    revision,
+                    body,
+                });
+            };
             if let Some(cause) = row.cause {
                 let reason = None;
                 return Err(Error::Lost(LostCause::Gone { cause, reason }));
@@ -344,9 +381,18 @@ impl RenewalGroup {
                 granted: row.granted,
                 revoked: row.revoked,
             };
-            Ok(TimedResponse { sent, body })
+            Ok(TimedResponse {
+                sent,
+                revision,
+                body,
+            })
         });
-        Ok(results.collect())
+        let results = results.collect();
+        if rows.next().is_some() {
+            let why = "the response lists other sessions";
+            return Err(no_answer(server, request.timeout, why, Certainty::Unknown));
+        }
+        Ok(results)
     }
 
     /// Returns when `session` should start a round.

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::scripted::Fault::{Delay, Refuse, RefuseLate};
 use super::scripted::*;
-use crate::wire::{Certainty, ErrorCode, Release, Released};
+use crate::wire::{ErrorCode, Release, Released};
 use crate::{Client, Error, Fence, SessionId};
 
 /// Starts `count` concurrent releases, which the cluster rejects because their session does not
@@ -56,23 +56,39 @@ async fn queued_requests_leave_a_server_that_is_silent_or_has_no_quorum() {
     }
 }
 
-/// Under overload, the client must not open sessions for callers that have no time left to use
-/// them.
 #[tokio::test(start_paused = true)]
-async fn call_that_would_have_too_little_time_is_not_sent() {
+async fn burst_on_a_slow_cluster_is_served() {
     let client = start();
     inject(ALWAYS, "", Delay(1_000, 1_000));
 
     let try_lock = |nth| client.try_lock(format!("lock-{nth}")).into_future();
     let calls: JoinSet<_> = (0..1_500).map(try_lock).collect();
-    let results = calls.join_all().await;
+    assert!(calls.join_all().await.iter().all(Result::is_ok));
+    assert_eq!(sent("/acquire").len(), 1_500);
+}
 
-    let granted = results.iter().flatten().count();
-    assert!((256..1_500).contains(&granted), "{granted}");
-    assert_eq!(sent(OPEN).len(), granted);
-    for error in results.into_iter().filter_map(Result::err) {
-        assert_eq!(error.certainty(), Certainty::NoEffect, "{error}");
-    }
+/// With only four batches in flight, many requests would wait for a whole round trip.
+#[tokio::test(start_paused = true)]
+async fn callers_of_a_distant_cluster_hardly_wait_for_each_other() {
+    let client = start();
+    inject(ALWAYS, "", Delay(50, 50));
+
+    let caller = |nth| {
+        let client = client.clone();
+        async move {
+            pass(nth % 100).await;
+            for _ in 0..10 {
+                let guard = client.lock(format!("lock-{nth}")).await.unwrap();
+                guard.release().await.unwrap();
+            }
+        }
+    };
+    (0..256)
+        .map(caller)
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await;
+    assert!(now_ms() < 100 + 20 * 107, "{}", now_ms());
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,16 +115,16 @@ async fn locks_wait_for_a_cluster_that_first_answers_within_the_timeout() {
 
 /// Under a rate limit, retries on behalf of cancelled callers would use up the quota.
 #[tokio::test(start_paused = true)]
-async fn opening_a_session_is_not_retried_for_a_caller_that_has_left() {
+async fn request_is_not_retried_for_a_caller_that_has_left() {
     let client = start();
-    inject(ALWAYS, OPEN, Refuse(ErrorCode::Unready));
+    inject(ALWAYS, "", Refuse(ErrorCode::Unready));
 
     let cancelled = timeout(Duration::from_secs(2), client.lock("db")).await;
     assert!(cancelled.is_err());
     pass(1).await;
-    let attempts = sent(OPEN).len();
+    let attempts = sent("").len();
     assert!(attempts > 1);
 
     pass(20_000).await;
-    assert_eq!(sent(OPEN).len(), attempts);
+    assert_eq!(sent("").len(), attempts);
 }

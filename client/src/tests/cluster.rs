@@ -71,7 +71,7 @@ impl Cluster {
         });
         let entry = Entry {
             stamp: self.stamp(now),
-            level: 0,
+            level: lockring_core::level::CURRENT,
             idempotency_window: limits::IDEMPOTENCY_WINDOW_DEFAULT,
             stored_bytes_max: u64::MAX,
             majority_clock: None,

@@ -16,6 +16,8 @@ pub(super) struct Request {
     pub(super) line: String,
     pub(super) host: String,
     key: Option<String>,
+    /// Whether the node confirms early that the request is queued.
+    pub(super) wants_confirmation: bool,
     pub(super) body: String,
 }
 
@@ -45,6 +47,7 @@ impl Request {
             line: line.to_owned(),
             host: header("host").unwrap(),
             key: header("idempotency-key"),
+            wants_confirmation: header("prefer").is_some_and(|it| it.contains("wait=")),
             body: String::from_utf8(body.to_vec()).unwrap(),
         };
         Some((request, head_end + length))
@@ -64,6 +67,7 @@ impl Request {
             ),
             host: self.host.clone(),
             key: entry.idempotency_key,
+            wants_confirmation: true,
             body: entry.body.unwrap_or_default().get().to_owned(),
         };
         let batch: wire::Batch = self.body();
@@ -88,16 +92,8 @@ impl Request {
 
         Wanted::Op(match (method, &*parts) {
             ("POST", ["sessions"]) => {
-                let open: wire::OpenSession = self.body();
-                Op::Open(NewSession {
-                    session: SessionId::from_bits(
-                        u128::from(rng.next()) << 64 | u128::from(rng.next()),
-                    ),
-                    ttl: Ttl::parse(open.ttl_ms.unwrap_or(10_000)).unwrap(),
-                    owner: Owner::parse("").unwrap(),
-                    token_id: TokenId::default(),
-                    lock_delay_ms: 0,
-                })
+                let id = u128::from(rng.next()) << 64 | u128::from(rng.next());
+                Op::Open(new_session(SessionId::from_bits(id), &self.body()))
             }
             ("POST", ["sessions", id, "renew"]) => Op::Renew(Renew {
                 sessions: vec![session(id)],
@@ -115,8 +111,10 @@ impl Request {
             }),
             ("POST", ["locks", lock, "acquire"]) => {
                 let acquire: wire::Acquire = self.body();
+                let id = acquire.session.unwrap();
+                let new = acquire.open.map(|open| new_session(id, &open));
                 Op::Acquire(Acquire {
-                    by: Acquirer::Session(acquire.session.unwrap()),
+                    by: new.map_or(Acquirer::Session(id), Acquirer::Opening),
                     lock: name(lock),
                     mode: Mode::Exclusive,
                     wait_ms: acquire.wait_ms.unwrap(),
@@ -139,6 +137,16 @@ impl Request {
             ("GET", ["locks", _]) => return Wanted::GetLock,
             other => panic!("unexpected request: {other:?}"),
         })
+    }
+}
+
+fn new_session(session: SessionId, open: &wire::OpenSession) -> NewSession {
+    NewSession {
+        session,
+        ttl: Ttl::parse(open.ttl_ms.unwrap_or(10_000)).unwrap(),
+        owner: Owner::parse("").unwrap(),
+        token_id: TokenId::default(),
+        lock_delay_ms: 0,
     }
 }
 
@@ -203,22 +211,28 @@ impl Cluster {
             Outcome::Renewed(rows) if rows.len() > 1 => {
                 let checks = request.body::<wire::RenewSessions>().checks;
                 let rows = rows.iter().zip(checks);
-                let sessions = rows.map(|(row, check)| self.renewal(*row, check)).collect();
-                response(200, &wire::SessionsRenewed { sessions })
+                let mut sessions: Vec<_> =
+                    rows.map(|(row, check)| self.renewal(*row, check)).collect();
+                let count = sessions.len();
+                sessions.retain(|it| {
+                    let has_news = it.cause.is_some() || it.granted.is_some();
+                    has_news || !it.missing.is_empty() || !it.revoked.is_empty()
+                });
+                let omitted = Some(count - sessions.len());
+                response(200, &wire::SessionsRenewed { sessions, omitted })
             }
             Outcome::Renewed(rows) => match rows[0].1 {
                 // The response for one session consists of the same fields as a row of a batch.
                 Renewal::Until(_) => response(200, &self.renewal(rows[0], request.body())),
                 Renewal::Gone(cause) => gone(cause),
             },
-            Outcome::Closed { .. } => response(
-                200,
-                &wire::Closed {
-                    released: Vec::new(),
-                    replayed,
-                },
-            ),
+            Outcome::Closed { released } => {
+                let lease = |(lock, fence)| wire::ClosedLease { lock, fence };
+                let released = released.iter().cloned().map(lease).collect();
+                response(200, &wire::Closed { released, replayed })
+            }
             Outcome::Granted(grant) => self.granted(grant, replayed),
+            Outcome::Queued(queued) if request.wants_confirmation => self.queued(queued.session),
             Outcome::Queued(_) => return None,
             Outcome::Released => response(
                 200,
@@ -229,6 +243,25 @@ impl Cluster {
             ),
             Outcome::Refused(refusal) => refused(refusal),
             other => panic!("unexpected outcome: {other:?}"),
+        })
+    }
+
+    /// The response that makes the client poll a queued request again immediately.
+    pub(super) fn queued(&self, session: SessionId) -> String {
+        let queued = wire::Queued {
+            ticket: 0,
+            position: 0,
+            retry_after_ms: 0,
+            opened: self.term(session),
+        };
+        response(202, &queued)
+    }
+
+    fn term(&self, session: SessionId) -> Option<wire::SessionTerm> {
+        let until = self.machine.unrevoked_until(session);
+        Some(wire::SessionTerm {
+            ttl_ms: self.machine.session(session).ok()?.ttl.limited(),
+            expires_in_ms: until.ms_left(self.machine.clock()),
         })
     }
 
@@ -246,6 +279,7 @@ impl Cluster {
                 fence: grant.fence,
                 expires_in_ms: grant.expires_at.ms_left(clock),
                 hold_ends_in_ms: grant.hold_until.map(|until| until.ms_since(clock)),
+                opened: self.term(grant.session),
                 replayed,
             },
         )

@@ -53,10 +53,7 @@ async fn lease_without_renewals_is_lost_early_and_for_good() {
     let step = guard.run(async { unreachable!("the lock is lost") });
     assert!(step.await.is_err());
     assert!(matches!(guard.release().await, Err(Error::Lost(_))));
-    assert!(
-        sent("/release").is_empty(),
-        "that would skip the lock delay"
-    );
+    assert!(sent(CLOSE).is_empty(), "that would skip the lock delay");
 }
 
 /// Regression test: after a restore, the session held an older lease, so the count was unchanged.
@@ -88,20 +85,15 @@ async fn another_lease_of_the_session_neither_causes_nor_hides_a_loss() {
 async fn waiter_learns_of_its_grant_from_a_renewal() {
     let client = start();
     let holder = client.lock("db").await.unwrap();
-    // The request joins the queue, but its node never responds. Health checks succeed.
+    // The request joins the queue, but its node then stops responding. Health checks succeed.
+    inject(1, "/acquire", Delay(1, 1));
     inject(ALWAYS, "/acquire", Delay(1, 3_600_000));
     let release = async {
         pass(1_000).await;
         holder.release().await.unwrap();
     };
     let (waiter, ()) = tokio::join!(async { client.lock("db").await.unwrap() }, release);
-    assert!(now_ms() < 3_400);
-
-    // The request could still arrive again, so its session must not be reused.
-    let session = waiter.session();
-    waiter.release().await.unwrap();
-    pass(10).await;
-    assert_eq!(sent(&session.to_string()).len(), 1);
+    assert!(waiter.is_valid() && now_ms() < 3_400);
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,6 +104,16 @@ async fn late_renewal_is_hedged_eight_times() {
     pass(6_700).await;
     assert!(guard.remaining() > 8 * SECOND);
     assert_eq!(sent("/renew").len(), 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_renewal_is_hedged_once_for_each_other_endpoint() {
+    start();
+    let client = crate::Client::new(["http://a:1", "http://b:1", "http://c:1"]).unwrap();
+    let _guard = client.lock("db").await.unwrap();
+    inject(ALWAYS, "/renew", Delay(3_600_000, 1));
+    pass(5_900).await;
+    assert_eq!(["a:1", "b:1", "c:1"].map(sent_to), [2, 1, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -361,7 +363,7 @@ async fn semaphore_that_is_listed_twice_is_rejected() {
 #[tokio::test(start_paused = true)]
 async fn dropped_guard_is_released_before_the_next_try() {
     let client = start();
-    inject(ALWAYS, "/release", Delay(100, 1));
+    inject(ALWAYS, CLOSE, Delay(100, 1));
     for _ in 0..3 {
         drop(client.try_lock("db").await.unwrap());
     }

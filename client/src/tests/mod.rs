@@ -22,7 +22,7 @@
 //! Two tests inject bugs to verify the checker itself: one runs the cluster's clock too fast, and
 //! the other reports paused clients as dead. The checker must detect both.
 //!
-//! [`locks`], [`reuse`] and [`bursts`] test specific scenarios with scripted faults.
+//! [`locks`], [`sessions`] and [`bursts`] test specific scenarios with scripted faults.
 
 mod bursts;
 mod checker;
@@ -30,7 +30,7 @@ mod cluster;
 mod found;
 mod http;
 mod locks;
-mod reuse;
+mod sessions;
 pub(crate) mod scripted;
 mod program;
 mod simulation;

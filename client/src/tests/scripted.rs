@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use lockring_core::{Break, EndSession, LockName, Op, Reason, Revoke};
+use lockring_core::{Break, EndSession, LockName, Op, Outcome, Reason, Revoke};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{Instant, sleep};
 
@@ -11,9 +11,10 @@ use super::cluster::Cluster;
 use super::http::{self, Request, Wanted};
 use super::{DIALLED, Rng};
 use crate::Client;
-use crate::wire::{ErrorCode, Queued};
+use crate::wire::ErrorCode;
 
-pub(super) const OPEN: &str = "POST /v1/sessions";
+/// Stands for the end of the request line of any request that closes a session normally.
+pub(super) const CLOSE: &str = "DELETE";
 pub(super) const ALWAYS: usize = usize::MAX;
 
 /// A fault that affects one request.
@@ -35,6 +36,15 @@ struct Injection {
     times: usize,
     suffix: &'static str,
     fault: Fault,
+}
+
+impl Request {
+    fn matches(&self, suffix: &str) -> bool {
+        match suffix {
+            CLOSE => self.line.starts_with(CLOSE) && !self.line.contains('?'),
+            _ => self.line.ends_with(suffix),
+        }
+    }
 }
 
 struct Script {
@@ -96,7 +106,7 @@ pub(super) fn heal() {
 pub(super) fn sent(suffix: &str) -> Vec<String> {
     let requests = with(|script| script.requests.clone()).into_iter();
     requests
-        .filter(|it| it.line.ends_with(suffix))
+        .filter(|it| it.matches(suffix))
         .map(|it| it.body)
         .collect()
 }
@@ -172,7 +182,7 @@ async fn serve(mut stream: DuplexStream) {
                 .requests
                 .extend(request.entries().unwrap_or_default());
             let mut faults = script.faults.iter_mut();
-            let found = faults.find(|it| it.times > 0 && request.line.ends_with(it.suffix))?;
+            let found = faults.find(|it| it.times > 0 && request.matches(it.suffix))?;
             found.times -= 1;
             Some(found.fault.clone())
         });
@@ -213,14 +223,10 @@ fn answer(request: &Request) -> String {
         Wanted::GetLock => cluster.get_lock(),
         Wanted::Op(op) => {
             let (reply, _) = cluster.apply(now, request.id(), op);
-            // Make the client poll a queued request again immediately.
-            let queued = Queued {
-                ticket: 0,
-                position: 0,
-                retry_after_ms: 0,
-            };
-            let answer = cluster.answer(request, &reply.outcome, reply.replayed);
-            answer.unwrap_or_else(|| http::response(202, &queued))
+            match &reply.outcome {
+                Outcome::Queued(queued) => cluster.queued(queued.session),
+                outcome => cluster.answer(request, outcome, reply.replayed).unwrap(),
+            }
         }
     })
 }

@@ -415,14 +415,16 @@ impl Simulation {
         };
 
         let opens = match &op {
-            Op::Open(new) => Some(new.session),
+            Op::Acquire(acquire) => Some(acquire.by.session()),
             _ => None,
         };
         let (reply, events) = self.cluster.apply(self.now, request.id(), op);
         self.sessions[self.links[link].program].extend(opens);
         self.follow(events);
 
-        if let Outcome::Queued(queued) = &reply.outcome {
+        if let Outcome::Queued(queued) = &reply.outcome
+            && !request.wants_confirmation
+        {
             let session = queued.session;
             let attachment = queued.attachment;
             let is_open = self.links[link].stream.is_some();

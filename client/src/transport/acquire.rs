@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Transport;
 use super::request::{CONFIRM_WINDOW, Request, Wait};
@@ -17,7 +17,9 @@ use super::result::TimedResponse;
 use crate::countdown::BootTime;
 use crate::error::Error;
 use crate::system;
-use crate::wire::{ErrorCode, Granted, GrantedAll, GrantedLease, LeaseRow, POLL_WINDOW_MS, Queued};
+use crate::wire::{
+    ErrorCode, Granted, GrantedAll, GrantedLease, LeaseRow, POLL_WINDOW_MS, Queued, SessionTerm,
+};
 
 /// The maximum time from the start of the request that joins the queue to the first long poll, even
 /// if the server asks for a longer delay.
@@ -29,7 +31,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// to get an up-to-date hold time.
 ///
 /// `hold` is the remaining maximum hold time that the grant reports. For example, with a `hold` of
-/// 10 s, the threshold is 200 ms. See [`Transport::acquire`].
+/// 10 s, the threshold is 200 ms. See [`Acquiring::grant`].
 const HOLD_DIVISOR: u32 = 50;
 /// Caps [`LONG_POLL_PERMITS`] in a process whose file descriptor limit is very high or infinite.
 const LONG_POLLS_MAX: u64 = 1 << 20;
@@ -46,9 +48,16 @@ static LONG_POLL_PERMITS: LazyLock<Semaphore> = LazyLock::new(|| {
 pub(crate) trait Grant: DeserializeOwned {
     fn hold_ends_in_ms(&self) -> Option<u64>;
     fn into_leases(self) -> Vec<LeaseRow>;
+    fn opened(&self) -> Option<SessionTerm> {
+        None
+    }
 }
 
 impl Grant for Granted {
+    fn opened(&self) -> Option<SessionTerm> {
+        self.opened
+    }
+
     fn hold_ends_in_ms(&self) -> Option<u64> {
         self.hold_ends_in_ms
     }
@@ -79,6 +88,10 @@ impl Grant for GrantedLease {
 }
 
 impl Grant for GrantedAll {
+    fn opened(&self) -> Option<SessionTerm> {
+        self.opened
+    }
+
     fn hold_ends_in_ms(&self) -> Option<u64> {
         self.hold_ends_in_ms
     }
@@ -101,85 +114,131 @@ fn decode_response<G: Grant>(status: u16, body: &[u8]) -> serde_json::Result<Acq
     }
 }
 
-impl Transport {
-    /// Sends an acquire request, and polls with the same idempotency key while the request is
-    /// queued. Returns the time from which the maximum hold time must be measured, and the grant.
-    pub(crate) async fn acquire<G: Grant>(
-        self: &Arc<Self>,
-        request: &mut Request,
-        wait: Duration,
-    ) -> Result<(BootTime, G), Error> {
+/// An acquire request, which is polled with the same idempotency key while it is queued.
+pub(crate) struct Acquiring<'a, G> {
+    transport: &'a Arc<Transport>,
+    request: Request,
+    wait: Duration,
+    wait_deadline: Instant,
+    deadline: Instant,
+    /// The earliest start of the next poll.
+    next_poll: Instant,
+    /// The grant, and when the attempt that received it was sent.
+    granted: Option<(BootTime, G)>,
+}
+
+impl<'a, G: Grant> Acquiring<'a, G> {
+    pub(crate) fn new(transport: &'a Arc<Transport>, mut request: Request, wait: Duration) -> Self {
         if !wait.is_zero() {
-            request.wait = if request.checks_health {
+            request.wait = if request.checks_health && request.effect.is_none() {
                 Wait::IfHeld
             } else {
                 Wait::Unconfirmed
             };
         }
-        let attempt_timeout = request.attempt_timeout;
-        let deadline = Instant::now() + request.timeout.saturating_add(wait);
-        let wait_deadline = Instant::now() + wait;
+        let now = Instant::now();
+        Self {
+            transport,
+            wait,
+            wait_deadline: now + wait,
+            deadline: now + request.timeout.saturating_add(wait),
+            next_poll: now,
+            granted: None,
+            request,
+        }
+    }
 
-        loop {
-            let _permit = match request.wait {
-                // Once the wait has timed out, continue without a permit, because the server then
-                // responds immediately.
-                Wait::Queued => timeout_at(wait_deadline, LONG_POLL_PERMITS.acquire())
-                    .await
-                    .ok()
-                    .and_then(Result::ok),
-                // The first request needs no permit. Under load, such requests are batched, so they
-                // use few connections.
-                _ => None,
-            };
-
-            // The server can hold each attempt open for this long, so extend the attempt timeout.
-            let poll_window = match request.wait {
-                Wait::Unconfirmed => CONFIRM_WINDOW,
-                _ => Duration::from_millis(POLL_WINDOW_MS),
-            };
-            request.attempt_timeout = attempt_timeout.saturating_add(wait.min(poll_window));
-
-            let poll_started = Instant::now();
-            request.timeout = deadline.saturating_duration_since(poll_started);
-            let TimedResponse { sent, body, .. } = self.call(request, decode_response::<G>).await?;
-            let grant = match body {
-                AcquireResponse::Granted(grant) => grant,
-                AcquireResponse::Queued(queued) => {
-                    let delay = match request.wait {
-                        Wait::Queued => POLL_INTERVAL_MIN,
-                        _ => FIRST_POLL_DELAY_MAX.min(Duration::from_millis(queued.retry_after_ms)),
-                    };
-                    request.wait = Wait::Queued;
-                    tokio::time::sleep_until(poll_started + delay).await;
-                    continue;
-                }
-            };
-
-            let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
-            if hold.is_none_or(|hold| sent.until(BootTime::now()) < hold / HOLD_DIVISOR) {
-                return Ok((sent, grant));
+    /// Sends the request until it is granted or known to be queued. Returns what the response says
+    /// about the session that the request has opened.
+    pub(crate) async fn poll(&mut self) -> Result<TimedResponse<Option<SessionTerm>>, Error> {
+        let request = &mut self.request;
+        // The first request needs no permit. Under load, such requests are batched, so they use few
+        // connections.
+        let mut _permit = None;
+        if request.wait == Wait::Queued {
+            if self.next_poll > Instant::now() {
+                sleep_until(self.next_poll).await;
             }
+            // Once the wait has timed out, continue without a permit, because the server then
+            // responds immediately.
+            _permit = Some(timeout_at(self.wait_deadline, LONG_POLL_PERMITS.acquire()).await);
+        }
 
-            // The holder measures the maximum hold time from the moment it sent the request, so
-            // time spent in the queue would shorten the usable hold time. Send the request again:
-            // the server immediately returns the same grant with the remaining hold time, which can
-            // then be measured from the new send time.
-            request.timeout = self.timeouts.call;
-            request.wait = Wait::Granted;
-            return match self.call(request, decode_response::<G>).await {
-                Ok(TimedResponse {
-                    sent,
-                    body: AcquireResponse::Granted(grant),
-                    ..
-                }) => Ok((sent, grant)),
-                // The lease has ended in the meantime, so the original grant is void.
-                Err(error) if error.code() == Some(ErrorCode::LeaseEnded) => Err(error),
-                // The second request only tries to extend the usable hold time, so its failure is
-                // not a reason to give up the lock. The original grant is still safe to use,
-                // because its earlier send time results in an earlier local deadline.
-                _ => Ok((sent, grant)),
-            };
+        // The server can hold each attempt open for this long, so extend the attempt timeout.
+        let poll_window = match request.wait {
+            Wait::Unconfirmed => CONFIRM_WINDOW,
+            _ => Duration::from_millis(POLL_WINDOW_MS),
+        };
+        let attempt_timeout = self.transport.timeouts.attempt;
+        request.attempt_timeout = attempt_timeout.saturating_add(self.wait.min(poll_window));
+
+        let started = Instant::now();
+        request.timeout = self.deadline.saturating_duration_since(started);
+        let TimedResponse {
+            sent,
+            revision,
+            body,
+        } = self.transport.call(request, decode_response::<G>).await?;
+        let opened = match body {
+            AcquireResponse::Granted(grant) => self.granted.insert((sent, grant)).1.opened(),
+            AcquireResponse::Queued(queued) => {
+                let delay = match request.wait {
+                    Wait::Queued => POLL_INTERVAL_MIN,
+                    _ => FIRST_POLL_DELAY_MAX.min(Duration::from_millis(queued.retry_after_ms)),
+                };
+                request.wait = Wait::Queued;
+                self.next_poll = started + delay;
+                queued.opened
+            }
+        };
+        Ok(TimedResponse {
+            sent,
+            revision,
+            body: opened,
+        })
+    }
+
+    /// Waits for the grant. Also returns the time from which its maximum hold time must be
+    /// measured.
+    pub(crate) async fn grant(mut self) -> Result<(BootTime, G), Error> {
+        let (sent, grant) = loop {
+            if let Some(granted) = self.granted.take() {
+                break granted;
+            }
+            self.poll().await?;
+        };
+
+        let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
+        if hold.is_none_or(|hold| sent.until(BootTime::now()) < hold / HOLD_DIVISOR) {
+            return Ok((sent, grant));
+        }
+
+        // The holder measures the maximum hold time from the moment it sent the request, so time
+        // spent in the queue would shorten the usable hold time. Send the request again: the server
+        // immediately returns the same grant with the remaining hold time, which can then be
+        // measured from the new send time.
+        let request = &mut self.request;
+        request.timeout = self.transport.timeouts.call;
+        request.wait = Wait::Granted;
+        match self.transport.call(request, decode_response::<G>).await {
+            Ok(TimedResponse {
+                sent,
+                body: AcquireResponse::Granted(grant),
+                ..
+            }) => Ok((sent, grant)),
+            // The lease has ended in the meantime, so the original grant is void.
+            Err(error)
+                if matches!(
+                    error.code(),
+                    Some(ErrorCode::LeaseEnded | ErrorCode::SessionGone)
+                ) =>
+            {
+                Err(error)
+            }
+            // The second request only tries to extend the usable hold time, so its failure is not a
+            // reason to give up the lock. The original grant is still safe to use, because its
+            // earlier send time results in an earlier local deadline.
+            _ => Ok((sent, grant)),
         }
     }
 }

@@ -36,7 +36,7 @@ impl Transport {
         certainty: &mut Certainty,
     ) -> Result<TimedResponse<T>, Error> {
         let attempt = self.attempt(server, request, decode, certainty);
-        if request.wait == Wait::No || !request.checks_health {
+        if matches!(request.wait, Wait::No | Wait::Unconfirmed) || !request.checks_health {
             return attempt.await;
         }
         tokio::select! {
@@ -94,7 +94,7 @@ impl Transport {
         }
 
         let batcher = server.batcher();
-        let receiver = match batcher.enter(|| request.batch_entry()) {
+        let receiver = match batcher.enter(request) {
             SendMode::Unbatched(_unbatched) => {
                 return self
                     .send_with_timeout(server, request, decode, certainty)
@@ -136,6 +136,7 @@ impl Transport {
         let (sent, response) = response?;
         Ok(TimedResponse {
             sent,
+            revision: Some(response.revision),
             body: decode_body(response.status, response.body.get().as_bytes(), decode)?,
         })
     }
@@ -156,6 +157,7 @@ impl Transport {
 
     /// Sends a server's queued requests in batches until the queue is empty.
     async fn send_batches(self: Arc<Self>, server: Arc<Server>, mut sender: Sender) {
+        sender.wait_for_turn().await;
         while let Some((requests, callers)) = sender.next() {
             let mut request = self.request_without_key(Method::Post, route::BATCH.to_owned());
             request.body = to_json(&Batch { requests });
@@ -168,6 +170,7 @@ impl Transport {
                 Ok(TimedResponse {
                     sent,
                     body: BatchResponses { responses },
+                    ..
                 }) => {
                     // A node without a quorum also responds to batches, but with 5xx errors. Such a
                     // response does not count as progress.

@@ -5,14 +5,21 @@
 //! additional requests are queued and sent together in one `POST /v1/batch`. While `BATCHES_MAX`
 //! batches are in flight, requests accumulate for the next batch, so the batch size grows with the
 //! load. Under low load, requests are sent directly and never wait for each other.
+//!
+//! With a distant cluster, a request would often wait a whole round trip for one of those batches
+//! to return. So after `EXTRA_DELAY`, the queued requests get an extra batch, unless they fill it:
+//! then the cluster is the bottleneck, and more batches would only overload it.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use super::connection::Method;
+use super::request::Request;
 use crate::countdown::BootTime;
 use crate::error::Error;
 use crate::wire::{BatchRequest, BatchResponse, Certainty};
@@ -20,8 +27,12 @@ use crate::wire::{BatchRequest, BatchResponse, Certainty};
 /// Maximum number of batchable requests that are sent directly and are in flight at the same time.
 /// Additional requests are queued for a batch.
 const UNBATCHED_MAX: usize = 8;
-/// Maximum number of batches in flight to one server.
+/// Number of batches in flight to one server, above which further batches are extra.
 const BATCHES_MAX: usize = 4;
+/// Maximum number of batches in flight to one server, including extra ones.
+const WITH_EXTRA_MAX: usize = 16;
+/// How long a request waits for a batch to return before an extra batch is sent.
+const EXTRA_DELAY: Duration = Duration::from_millis(6);
 /// Maximum number of requests in a batch.
 const REQUESTS_MAX: usize = lockring_core::limits::REQUESTS_PER_BATCH_MAX;
 /// Maximum total size of the paths and bodies in a batch. This is a quarter of the server's body
@@ -38,9 +49,19 @@ struct State {
     unbatched: usize,
     /// Number of running sender tasks. Each has at most one batch in flight.
     senders: usize,
-    queue: VecDeque<(BatchRequest, ResponseSender)>,
+    /// Whether a sender task is waiting to send an extra batch.
+    has_extra_waiting: bool,
+    queue: VecDeque<Queued>,
     /// When the server last completed a batch without a 5xx error.
     last_progress: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Queued {
+    entry: BatchRequest,
+    caller: ResponseSender,
+    /// See [`Request::effect`].
+    effect: Option<Arc<AtomicBool>>,
 }
 
 /// The result of one request in a batch.
@@ -67,9 +88,8 @@ pub(crate) enum SendMode<'a> {
 }
 
 impl Batcher {
-    /// Decides whether a request is sent directly or in a batch. In the second case, calls
-    /// `request` to build the batch entry, and queues the entry.
-    pub(crate) fn enter(self: &Arc<Self>, request: impl FnOnce() -> BatchRequest) -> SendMode<'_> {
+    /// Decides whether a request is sent directly or in a batch. In the second case, queues it.
+    pub(crate) fn enter(self: &Arc<Self>, request: &Request) -> SendMode<'_> {
         let mut state = self.state();
         // While a sender task is running, new requests join its batches even if there is room for
         // another unbatched request.
@@ -79,16 +99,29 @@ impl Batcher {
         }
 
         let (caller, response) = oneshot::channel();
-        state.queue.push_back((request(), caller));
-        if state.senders == BATCHES_MAX {
-            return SendMode::Queued(response);
+        let queued = Queued {
+            entry: request.batch_entry(),
+            caller,
+            effect: request.effect.clone(),
+        };
+        // Releases go first, because other callers may be waiting for their locks.
+        if request.method == Method::Delete {
+            state.queue.push_front(queued);
+        } else {
+            state.queue.push_back(queued);
         }
 
-        state.senders += 1;
-        let sender = Sender {
-            batcher: Arc::clone(self),
-            is_finished: false,
+        let role = if state.senders < BATCHES_MAX {
+            state.senders += 1;
+            Role::Sending { is_first: true }
+        } else if state.has_extra_waiting || state.senders == WITH_EXTRA_MAX {
+            return SendMode::Queued(response);
+        } else {
+            state.has_extra_waiting = true;
+            Role::Waiting
         };
+        let batcher = Arc::clone(self);
+        let sender = Sender { batcher, role };
         SendMode::NeedsSender(response, sender)
     }
 
@@ -123,11 +156,37 @@ impl Drop for UnbatchedGuard<'_> {
 /// The handle of a sender task, which sends batches until the queue is empty.
 pub(crate) struct Sender {
     batcher: Arc<Batcher>,
-    /// Whether [`Self::next`] has already removed this task from the count of running senders.
-    is_finished: bool,
+    role: Role,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// The task may send an extra batch after [`EXTRA_DELAY`].
+    Waiting,
+    /// The task counts as a running sender.
+    Sending {
+        is_first: bool,
+    },
+    Finished,
 }
 
 impl Sender {
+    /// Waits until the task may send its first batch.
+    pub(crate) async fn wait_for_turn(&mut self) {
+        if self.role != Role::Waiting {
+            return;
+        }
+        sleep(EXTRA_DELAY).await;
+
+        let mut state = self.batcher.state();
+        state.has_extra_waiting = false;
+        self.role = Role::Finished;
+        if state.queue.len() < REQUESTS_MAX {
+            state.senders += 1;
+            self.role = Role::Sending { is_first: true };
+        }
+    }
+
     /// Records that the server has completed a batch, which restarts the attempt timeouts of the
     /// requests that are queued or in other batches.
     pub(crate) fn record_progress(&self) {
@@ -135,40 +194,55 @@ impl Sender {
     }
 
     /// Dequeues the requests for the next batch, and discards requests whose callers have timed out
-    /// or been cancelled. Returns `None` if the queue is empty, in which case the task must exit.
+    /// or been cancelled. Returns `None` if the task must exit, because the queue is empty or left
+    /// to the other senders.
     pub(crate) fn next(&mut self) -> Option<(Vec<BatchRequest>, Vec<ResponseSender>)> {
+        let Role::Sending { is_first } = self.role else {
+            return None;
+        };
+        self.role = Role::Sending { is_first: false };
         let mut state = self.batcher.state();
-        state.queue.retain(|(_, caller)| !caller.is_closed());
-        if state.queue.is_empty() {
+        state.queue.retain(|queued| !queued.caller.is_closed());
+        if state.queue.is_empty() || (!is_first && state.senders > BATCHES_MAX) {
             // Deregister while the mutex is still held. Otherwise, a new request could be queued in
             // the expectation that this task will send it.
             state.senders -= 1;
-            self.is_finished = true;
+            self.role = Role::Finished;
             return None;
         }
 
         let mut bytes = 0;
         let mut count: usize = 0;
-        for (request, _) in state.queue.iter().take(REQUESTS_MAX) {
-            bytes += request.path.len() + request.body.as_ref().map_or(0, |body| body.get().len());
+        for Queued { entry, .. } in state.queue.iter().take(REQUESTS_MAX) {
+            bytes += entry.path.len() + entry.body.as_ref().map_or(0, |body| body.get().len());
             if bytes > BYTES_MAX {
                 break;
             }
             count += 1;
         }
         // Take at least one request, even if it exceeds `BYTES_MAX`.
-        Some(state.queue.drain(..count.max(1)).unzip())
+        let batch = state.queue.drain(..count.max(1)).map(|queued| {
+            if let Some(effect) = queued.effect {
+                effect.store(true, Ordering::Relaxed);
+            }
+            (queued.entry, queued.caller)
+        });
+        Some(batch.unzip())
     }
 }
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        if !self.is_finished {
+        let mut state = self.batcher.state();
+        match self.role {
+            Role::Finished => {}
+            Role::Waiting => state.has_extra_waiting = false,
             // The runtime is shutting down, or the task has panicked. Dropping the queued requests
             // closes their response channels, which makes their callers retry.
-            let mut state = self.batcher.state();
-            state.senders -= 1;
-            state.queue.clear();
+            Role::Sending { .. } => {
+                state.senders -= 1;
+                state.queue.clear();
+            }
         }
     }
 }

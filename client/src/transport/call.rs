@@ -24,9 +24,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// The initial backoff for a rate-limited request.
 ///
 /// The server's `retry_after_ms` is always one second in this case. The client ignores that value,
-/// because the rate limit refills continuously, so an earlier retry can succeed. A full second
-/// would also waste requests: a caller that has just opened a session would often time out before
-/// it could acquire its lock.
+/// because the rate limit refills continuously, so an earlier retry can succeed.
 const RATE_BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const RATE_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -78,7 +76,6 @@ impl Transport {
             let attempt = timeout_at(deadline, attempt).await;
             if resend_certainty == Certainty::Unknown {
                 certainty = Certainty::Unknown;
-                request.is_in_doubt = true;
             }
 
             // If the call's deadline interrupted this attempt, report the previous attempt's error,
@@ -89,8 +86,8 @@ impl Transport {
                 Ok(Err(error)) => error,
                 Err(_) => timed_out(&server, request.timeout),
             };
-            request.is_in_doubt |= !error.is_held() && !error.is_rate_limited();
             certainty = certainty_after(certainty, &error);
+            request.set_effect(certainty == Certainty::Unknown);
 
             let may_retry = match &error {
                 Error::Refused { problem, .. } => {

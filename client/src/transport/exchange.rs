@@ -78,6 +78,7 @@ impl Transport {
             connection.set_token(&server.endpoint, &token.get());
         }
 
+        request.set_effect(true);
         let sent = BootTime::now();
         let response = connection
             .call(call)
@@ -116,6 +117,10 @@ impl Transport {
         if std::ptr::eq(server, &*self.endpoints.pick()) {
             server.keep(request.pool, connection);
         }
-        Ok(TimedResponse { sent, body: body? })
+        Ok(TimedResponse {
+            sent,
+            revision,
+            body: body?,
+        })
     }
 }

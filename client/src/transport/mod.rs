@@ -99,7 +99,7 @@ impl Transport {
             wait: Wait::No,
             checks_health: true,
             pool: Pool::Shared,
-            is_in_doubt: false,
+            effect: None,
             timeout: self.timeouts.call,
             attempt_timeout: self.timeouts.attempt,
         }

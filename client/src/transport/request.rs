@@ -1,5 +1,7 @@
 //! The description of a request, which is reused for all of the request's attempts.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -26,7 +28,8 @@ pub(crate) enum Wait {
     /// the server does not wait, but immediately responds that the request is queued.
     IfHeld,
     /// Like [`Self::IfHeld`], but the server responds after [`CONFIRM_WINDOW`] if the request is
-    /// still queued. This takes the place of [`Request::checks_health`].
+    /// still queued. This takes the place of [`Request::checks_health`], and tells the client in
+    /// time that a session which the request has opened needs renewals.
     Unconfirmed,
     /// The request is already in the lock's queue, and is sent again as a long poll for the grant.
     Queued,
@@ -62,16 +65,22 @@ pub(crate) struct Request {
     /// Whether to detect an unresponsive server with health checks while the request waits.
     pub(crate) checks_health: bool,
     pub(crate) pool: Pool,
-    /// Whether an attempt has failed for a reason other than an unavailable lock or the rate limit.
-    /// If so, a duplicate of the request may still reach the cluster, and the request's session
-    /// must not be reused.
-    pub(crate) is_in_doubt: bool,
+    /// For a request that opens a session: set while one of its attempts may take or may have taken
+    /// effect. The session must then be closed, even if the request's future is dropped.
+    pub(crate) effect: Option<Arc<AtomicBool>>,
     /// The total timeout for all attempts.
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,
 }
 
 impl Request {
+    /// Records whether the request may have an effect. See [`Self::effect`].
+    pub(super) fn set_effect(&self, is_possible: bool) {
+        if let Some(effect) = &self.effect {
+            effect.store(is_possible, Ordering::Relaxed);
+        }
+    }
+
     /// Whether the request can be sent in a batch.
     ///
     /// Only writes to locks and sessions are batched, because other requests are rare or have large
@@ -85,8 +94,9 @@ impl Request {
             || path.ends_with("/break")
             // Only an operator's request to terminate a session has a `reason` parameter.
             || path.contains("?reason=");
-        let is_lock_or_session =
-            path.starts_with(route::LOCKS) || path.starts_with(route::SESSIONS);
+        let is_lock_or_session = path.starts_with(route::LOCKS)
+            || path.starts_with(route::SESSIONS)
+            || path == route::ACQUIRE;
         let is_poll = matches!(self.wait, Wait::Queued | Wait::Granted);
         let is_write = self.method != Method::Get;
         is_write && is_lock_or_session && !is_admin_request && !is_poll

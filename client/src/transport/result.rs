@@ -20,6 +20,8 @@ const NOT_A_LOCKRING_ERROR: &str = "the body is not a lockring error";
 pub(crate) struct TimedResponse<T> {
     /// The time just before the request was sent. Local deadlines are measured from this time.
     pub(crate) sent: BootTime,
+    /// The cluster's revision, if the response reports it.
+    pub(crate) revision: Option<u64>,
     pub(crate) body: T,
 }
 

@@ -9,11 +9,16 @@
 use std::time::Duration;
 
 use crate::error::Error;
-use crate::wire::{Certainty, ErrorCode};
+use crate::wire::{Certainty, ErrorCode, SessionId};
 
 /// Generates a random 128-bit idempotency key.
 pub(crate) fn new_key() -> String {
-    format!("{:032x}", u128::from_le_bytes(random_bytes()))
+    new_session_id().to_string()
+}
+
+/// Generates the ID of a session that an acquire request opens.
+pub(crate) fn new_session_id() -> SessionId {
+    SessionId::from_bits(u128::from_le_bytes(random_bytes()))
 }
 
 /// Adds jitter by shortening `delay` by a random amount of up to half, so that clients that failed
