@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/url"
 	"slices"
 	"sync"
@@ -17,14 +16,9 @@ const (
 	// waitMax is the longest wait time that the cluster accepts. A call that waits longer sends a
 	// new request.
 	waitMax = 24 * time.Hour
-	// Each request that can wait for a lock needs its own connection. Once this many calls are
-	// waiting, new calls first try to acquire without waiting, so that a burst of calls for free
-	// locks does not exhaust the file descriptors.
-	tryFirstThreshold = 64
-	// A call that cannot get one of the waitPermits polls the lock instead. With n waiting calls,
-	// the delay before each poll is 1 s + n*pollInterval. For example, 1000 calls each poll every
-	// 11 s. However many calls there are, they send at most about 100 polls per second in total.
-	pollInterval = 10 * time.Millisecond
+	// pollIntervalMin prevents a busy loop with a node that is shutting down, which responds
+	// immediately that a request is still queued.
+	pollIntervalMin = 50 * time.Millisecond
 	// sessionsPerTryMax is how many sessions a non-waiting call opens before it fails, if each
 	// session is lost before the lock is granted.
 	sessionsPerTryMax = 3
@@ -158,8 +152,8 @@ func MaxHold(limit time.Duration) Option {
 //     session.
 //
 // Each waiting call uses one connection. Once these connections take up half of the process's open
-// file limit, additional calls wait outside the lock's queue, and acquire the lock in no particular
-// order.
+// file limit, additional calls keep their places in the queue, but may learn of their grants only
+// from the next renewal.
 func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
 	return c.LockAll(ctx, []string{name}, options...)
 }
@@ -245,37 +239,13 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 		return nil, context.Cause(ctx)
 	}
 
-	if s := c.takeIdle(settings); s != nil {
-		err := s.acquireOrClose(ctx, names)
-		if s.isCancelled(err) {
-			return nil, err
-		}
-		// A reused session can fail where a new session would not. If it was lost, or was rejected
-		// for any reason other than a held lock, start over with a new session.
-		if _, isRefusal := err.(*Error); isRefusal && !errors.Is(err, ErrHeld) {
-			c.closeIdleSessions() // The idle sessions may belong to a previous access token.
-		} else if !errors.Is(err, ErrLost) {
-			return s, err
-		}
-		if err := s.closeAndCheckCancelled(ctx); err != nil {
-			return nil, err
-		}
-	}
+	c.awaitDeathReports(ctx)
 
 	var delay backoff
 	for attempt := 1; ; attempt++ {
-		s, err := c.openSession(ctx, settings)
-		for errors.Is(err, ErrLost) && ctx.Err() == nil {
-			// The response to an earlier attempt was lost, and the session that the attempt opened
-			// has since expired.
-			s, err = c.openSession(ctx, settings)
-		}
-		if err != nil {
-			return nil, err
-		}
-
-		c.awaitDeathReports(ctx, min(time.Second, s.ttl/4))
-		if err = s.acquireOrClose(ctx, names); !errors.Is(err, ErrLost) || s.isCancelled(err) {
+		s := c.addSession(newSessionID(), settings)
+		err := s.acquireOrClose(ctx, names)
+		if !errors.Is(err, ErrLost) || s.isCancelled(err) {
 			return s, err
 		}
 
@@ -290,10 +260,9 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 }
 
 // isCancelled reports whether an acquisition failed because an operator terminated its session to
-// cancel the wait. This does not apply to campaigns, or to a reused session that may have been
-// terminated while it was idle.
+// cancel the wait. This does not apply to campaigns.
 func (s *session) isCancelled(err error) bool {
-	if s.kind == campaignSession || s.reuse.wasIdle.Load() {
+	if s.kind == campaignSession {
 		return false
 	}
 	var refusal *Error
@@ -318,7 +287,6 @@ func (s *session) closeAndCheckCancelled(ctx context.Context) error {
 
 // acquireOrClose acquires the named locks in this session, and closes the session if that fails.
 func (s *session) acquireOrClose(ctx context.Context, names []string) error {
-	s.reuse.isReusable.Store(len(names) == 1)
 	err := s.acquireAll(ctx, names)
 	if err == nil {
 		return nil
@@ -342,12 +310,25 @@ type lease struct {
 	Index *int
 }
 
-// A grant is the response to an acquire request.
+type acquireRequest struct {
+	Session   string          `json:"session"`
+	Open      *sessionRequest `json:"open,omitempty"`
+	Locks     []any           `json:"locks,omitempty"`
+	Mode      any             `json:"mode,omitempty"`
+	Value     string          `json:"value,omitempty"`
+	WaitMS    int64           `json:"wait_ms,omitempty"`
+	MaxHoldMS int64           `json:"max_hold_ms,omitempty"`
+}
+
+// A grant is the response to an acquire request. Only Opened is set while the request is queued.
 type grant struct {
 	Fence        uint64  // in the response for a single lock
 	Index        *int    // likewise, if the lease has exactly one permit
 	Leases       []lease // in the response for multiple locks
 	HoldEndsInMS *int64  `json:"hold_ends_in_ms"`
+	Opened       struct {
+		ExpiresInMS int64 `json:"expires_in_ms"`
+	}
 }
 
 // acquireAll acquires the named locks in this session. It returns an ErrLost if the session or one
@@ -361,7 +342,7 @@ func (s *session) acquireAll(ctx context.Context, names []string) error {
 		for _, name := range names {
 			locks = append(locks, map[string]any{"lock": name, "mode": s.mode})
 		}
-		err := s.requestAll(ctx, map[string]any{"locks": locks})
+		err := s.request(ctx, "/v1/acquire", "", acquireRequest{Locks: locks})
 		if !s.shouldWait(err) {
 			return err
 		}
@@ -380,27 +361,72 @@ func (s *session) shouldWait(err error) bool {
 }
 
 // acquireOne acquires one lock in this session, and waits for the lock if the call has time left.
+// The cluster ends a wait after waitMax, so this can take multiple requests.
 func (s *session) acquireOne(ctx context.Context, name string) error {
-	c := s.client
-	body := map[string]any{}
-	if s.mode != nil {
-		body["mode"] = s.mode
-	}
-	if s.value != "" {
-		body["value"] = s.value
-	}
-
-	// In a reused session, first try without waiting. If a waiting request failed with
-	// session_gone, the client could not tell whether the session had ended while it was idle
-	// (start over) or an operator had canceled the wait (fail).
-	if s.waitLeft() == 0 || s.reuse.wasIdle.Load() || c.waitingCalls.Load() >= tryFirstThreshold {
-		if err := s.requestOne(ctx, kindPlain, name, body); !s.shouldWait(err) {
+	for delay := backoff(0); ; delay.sleep(ctx) {
+		body := acquireRequest{
+			Mode: s.mode, Value: s.value, WaitMS: milliseconds(min(s.waitLeft(), waitMax)),
+		}
+		if err := s.request(ctx, lockPath(name)+"/acquire", name, body); !s.shouldWait(err) {
 			return err
 		}
 	}
+}
 
-	c.waitingCalls.Add(1)
-	defer c.waitingCalls.Add(-1)
+// request sends an acquire request, which also opens the session if that is not open yet, and
+// records the grant. name is empty if the request is for multiple locks.
+func (s *session) request(ctx context.Context, path, name string, body acquireRequest) (err error) {
+	c := s.client
+	var response grant
+	r := request{method: "POST", path: path, body: &body, result: &response}
+	s.limitRetries(&r)
+	body.Session, body.MaxHoldMS = s.id, milliseconds(s.maxHold)
+	if body.WaitMS > 0 {
+		r.kind = kindJoin
+	}
+	if !s.isOpen.Load() {
+		body.Open = s.sessionRequest()
+		defer func() {
+			leftNothing := hasCode(err, "held", "delayed", "wait_timeout", "session_gone")
+			s.mayExist.Store(r.doubts > 0 && !leftNothing)
+		}()
+	}
+
+	err = c.cluster.call(ctx, &r)
+	if body.Open != nil && (err == nil || err == errQueued) {
+		s.start(r.sent, response.Opened.ExpiresInMS)
+	}
+	if err == errQueued {
+		if err = s.waitInQueue(ctx, &r, name); errors.Is(err, errGrantedByRenewal) {
+			return s.check()
+		}
+	}
+	if err == nil && s.maxHold != 0 && now()-r.sent > s.maxHold/100 {
+		// The client counts the remaining hold time from when it sent the request, so time spent
+		// waiting would shorten the lease locally. If that would cost more than 1% of the hold
+		// time, resend the request with the same idempotency key: the cluster responds immediately
+		// with the time that remains.
+		r.kind = kindPlain
+		err = c.cluster.call(ctx, &r)
+	}
+	if err != nil {
+		return err
+	}
+
+	if name != "" {
+		response.Leases = []lease{{name, response.Fence, response.Index}}
+	}
+	s.granted(r.sent, response)
+	return s.check()
+}
+
+// waitInQueue resends a request that has joined the queue of a lock, until it has a result.
+func (s *session) waitInQueue(ctx context.Context, r *request, name string) error {
+	c := s.client
+	// The request may get stuck at a frozen node, which the health probes cannot detect behind a
+	// load balancer, or get no permit. A renewal then reports the grant.
+	ctx, stop := s.awaitGrant(ctx, name)
+	defer stop()
 
 	// Log the holders after a long wait, which helps to diagnose deadlocks between clients.
 	logHolders := time.AfterFunc(logHoldersAfter, func() {
@@ -410,89 +436,21 @@ func (s *session) acquireOne(ctx context.Context, name string) error {
 	})
 	defer logHolders.Stop()
 
-	for delay := backoff(0); ctx.Err() == nil; delay.sleep(ctx) {
-		if err := s.waitOrPoll(ctx, name, body); !s.shouldWait(err) {
-			return err
-		}
-	}
-	return context.Cause(ctx)
-}
-
-// waitOrPoll waits in the lock's queue, or polls the lock once if none of the waitPermits becomes
-// available. It can return an ErrHeld while the call still has time left, because the cluster also
-// ends a wait after waitMax or when the request's connection breaks.
-func (s *session) waitOrPoll(ctx context.Context, name string, body map[string]any) error {
-	delay := time.Second + time.Duration(s.client.waitingCalls.Load())*pollInterval
 	select {
 	case waitPermits() <- struct{}{}:
 		defer func() { <-waitPermits() }()
-		body = maps.Clone(body)
-		body["wait_ms"] = milliseconds(min(s.waitLeft(), waitMax))
-		return s.requestOne(ctx, kindWait, name, body)
-	case <-time.After(min(delay, s.waitLeft())):
-		// Poll instead of blocking until a permit is free. The calls that hold the permits may be
-		// waiting for other locks, including locks that this caller holds, which would be a
-		// deadlock.
-		return s.requestOne(ctx, kindPlain, name, body)
+	case <-time.After(s.waitLeft()): // The node now responds immediately.
 	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
-
-// requestOne sends an acquire request for one lock, and records the grant.
-func (s *session) requestOne(
-	ctx context.Context, kind requestKind, name string, body map[string]any,
-) error {
-	if kind == kindWait {
-		// The request may get stuck at a frozen node, which the health probes cannot detect behind
-		// a load balancer.
-		var stop func()
-		ctx, stop = s.awaitGrant(ctx, name)
-		defer stop()
-	}
-	var response grant
-	r := request{kind: kind, method: "POST", path: lockPath(name) + "/acquire", result: &response}
-	if err := s.sendAcquire(ctx, &r, body); errors.Is(err, errGrantedByRenewal) {
-		return s.check()
-	} else if err != nil {
-		return err
 	}
 
-	response.Leases = []lease{{name, response.Fence, response.Index}}
-	s.granted(r.sent, response)
-	return s.check()
-}
-
-// requestAll sends an acquire request for all locks listed in body, and records the grant.
-func (s *session) requestAll(ctx context.Context, body map[string]any) error {
-	var response grant
-	r := request{method: "POST", path: "/v1/acquire", result: &response}
-	if err := s.sendAcquire(ctx, &r, body); err != nil {
-		return err
+	r.kind = kindWait
+	for {
+		started := now()
+		if err := c.cluster.call(ctx, r); err != errQueued {
+			return err
+		}
+		sleep(ctx, started+pollIntervalMin-now())
 	}
-
-	s.granted(r.sent, response)
-	return s.check()
-}
-
-// sendAcquire adds the session and the maximum hold time to the body, and sends the request.
-func (s *session) sendAcquire(ctx context.Context, r *request, body map[string]any) error {
-	body["session"] = s.id
-	if s.maxHold != 0 {
-		body["max_hold_ms"] = milliseconds(s.maxHold)
-	}
-	r.body = body
-	s.limitRetries(r)
-
-	err := s.call(ctx, r)
-	if err == nil && s.maxHold != 0 && now()-r.sent > s.maxHold/100 {
-		// The client counts the remaining hold time from when it sent the request, so time spent
-		// waiting would shorten the lease locally. If that would cost more than 1% of the hold
-		// time, resend the request with the same idempotency key: the cluster responds immediately
-		// with the time that remains.
-		err = s.call(ctx, r)
-	}
-	return err
 }
 
 func lockPath(name string) string { return "/v1/locks/" + url.PathEscape(name) }

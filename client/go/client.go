@@ -31,7 +31,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -111,9 +110,6 @@ type Client struct {
 	cluster  *cluster
 	renewer  *renewer
 	liveness livenessFile
-	// waitingCalls counts the calls that are polling a lock, or have an acquire request that can
-	// wait in the lock's queue. Such a call is counted even if the lock turns out to be free.
-	waitingCalls atomic.Int32
 
 	// active is canceled when Close is called.
 	active     context.Context
@@ -126,7 +122,6 @@ type Client struct {
 
 	mu       sync.Mutex
 	sessions map[*session]struct{}
-	idle     map[poolKey][]*session // sessions that no call is using, oldest first
 }
 
 // New creates a client with the given settings. It does not contact the cluster: the client
@@ -144,7 +139,6 @@ func New(config Config) (*Client, error) {
 	c := &Client{
 		config: config.redacted(), cluster: cluster, renewer: newRenewer(cluster),
 		deathScanDone: make(chan struct{}), sessions: make(map[*session]struct{}),
-		idle: make(map[poolKey][]*session),
 	}
 	c.active, c.deactivate = context.WithCancelCause(context.Background())
 	return c, nil
@@ -173,25 +167,26 @@ func (c *Client) Close() error {
 	c.mu.Unlock()
 	sessions = slices.DeleteFunc(sessions, (*session).loseIfHeld)
 	for _, s := range sessions {
-		s.close(ErrClosed, noPeriod)
+		// Otherwise, the call that is opening the session closes it once its request has stopped.
+		if s.isOpen.Load() {
+			s.close(ErrClosed, noPeriod)
+		}
 	}
 
 	var err error
-	for i, s := range sessions {
-		_, isClosed := c.cluster.await(context.Background(), s.closing.done, retryTimeout)
-		if !isClosed {
-			if slices.ContainsFunc(sessions[i:], func(s *session) bool { return !s.state.isIdle }) {
-				err = ErrUnavailable
-			}
+	for _, s := range sessions {
+		if !c.cluster.await(s.closing.done, retryTimeout) {
+			err = ErrUnavailable
 			break
 		}
-		// Report only failures that can leave a lock held. An idle session has no leases, and
-		// ErrLost means that the session or a lease had already ended.
-		if !s.state.isIdle && !errors.Is(s.closing.err, ErrLost) {
+		// Report only failures that can leave a lock held. ErrLost means that the session or a
+		// lease had already ended.
+		if !errors.Is(s.closing.err, ErrLost) {
 			err = cmp.Or(err, s.closing.err)
 		}
 	}
 
+	c.liveness.deleteIfUnused()
 	for _, n := range c.cluster.nodes {
 		n.closeIdle()
 	}
@@ -203,15 +198,15 @@ func (c *Client) Close() error {
 
 // awaitDeathReports terminates the sessions of dead processes on this host, so that an application
 // that restarts after a crash can reacquire its locks without waiting for the TTL. Only the first
-// call starts the scan. Callers wait for at most that call's timeout, after which the scan
-// continues in the background.
-func (c *Client) awaitDeathReports(ctx context.Context, timeout time.Duration) {
+// call starts the scan. Callers wait for at most a second, after which the scan continues in the
+// background.
+func (c *Client) awaitDeathReports(ctx context.Context) {
 	c.deathScan.Do(func() {
 		done := sync.OnceFunc(func() { close(c.deathScanDone) })
-		time.AfterFunc(timeout, done)
+		time.AfterFunc(time.Second, done)
 		go func() {
 			defer done()
-			findDead(c.cluster.id(), c.reportDeath)
+			findDead(sync.OnceValue(c.askClusterID), c.reportDeath)
 		}()
 	})
 	select {
@@ -220,11 +215,17 @@ func (c *Client) awaitDeathReports(ctx context.Context, timeout time.Duration) {
 	}
 }
 
+// askClusterID returns the cluster ID, which every response of a node reveals.
+func (c *Client) askClusterID() string {
+	path := "/v1/sessions/" + strings.Repeat("0", sessionIDBytes)
+	_ = c.cluster.call(c.active, &request{method: "GET", path: path, retryTimeout: retryTimeout})
+	return c.cluster.id()
+}
+
 // reportDeath terminates the sessions of a dead process, and reports whether all of the sessions
 // have ended.
 func (c *Client) reportDeath(sessions []string) bool {
-	// Use at most half of the limiter's permits, so that other requests can proceed.
-	for chunk := range slices.Chunk(sessions, inFlightMax/2) {
+	for chunk := range slices.Chunk(sessions, entriesMax) {
 		results := make(chan error, len(chunk))
 		for _, id := range chunk {
 			path := "/v1/sessions/" + id + "?died=true"

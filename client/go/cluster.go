@@ -27,15 +27,6 @@ const (
 	// If the caller's deadline interrupts an attempt that has run longer than slowAfter, the node
 	// is treated as having timed out.
 	slowAfter = 250 * time.Millisecond
-	// inFlightMax is the maximum number of concurrent kindPlain requests. Each request uses a file
-	// descriptor.
-	inFlightMax = 32
-	// Ending a lock can take two requests: one to release the lock and one to close its session.
-	// These requests therefore get twice as many permits, or they would pile up under overload.
-	releasesInFlightMax = 2 * inFlightMax
-	// lifoTime is how long the limiter serves the newest request first after a caller has timed out
-	// or canceled. Releases are always FIFO.
-	lifoTime = time.Second
 )
 
 // secretMarkers are the characters that delimit the parts of a URL in which secrets are passed.
@@ -49,13 +40,12 @@ var errForeign = errors.New("this node belongs to a different cluster from the o
 	"client has been using")
 
 // A cluster sends requests to the nodes. It retries failed attempts, fails over between nodes,
-// follows the Raft leader and limits the number of requests in flight.
+// follows the Raft leader and batches concurrent requests.
 type cluster struct {
-	token  *token
-	logger *slog.Logger
-	nodes  []*node
-	// The concurrency limiters. Request kinds that have no entry are not limited.
-	limiters map[requestKind]*limiter
+	token   *token
+	logger  *slog.Logger
+	nodes   []*node
+	batcher batcher
 	// When a call last received a final response, as a value of now().
 	lastServed atomic.Int64
 	hasWarned  atomic.Bool // whether an outage has been logged since lastServed
@@ -91,10 +81,6 @@ func newCluster(config Config) (*cluster, error) {
 		c.nodes = append(c.nodes, n)
 	}
 	c.preferred = c.nodes[0]
-	c.limiters = map[requestKind]*limiter{
-		kindPlain:   {available: inFlightMax, lifoTime: lifoTime},
-		kindRelease: {available: releasesInFlightMax},
-	}
 	return c, nil
 }
 
@@ -124,109 +110,70 @@ func isLoopback(endpoint string) bool {
 // replace that logger after creating the client.
 func (c *cluster) log() *slog.Logger { return cmp.Or(c.logger, slog.Default()) }
 
-// call retries a request until it receives a final response, its retry timeout expires, or ctx is
-// done. All attempts use the same idempotency key, so the request takes effect at most once, and a
-// waiting request keeps its position in the lock's queue.
+// call retries a request until it receives a final response or errQueued, its retry timeout
+// expires, or ctx is done. All attempts use the same idempotency key, so the request takes effect
+// at most once, and a waiting request keeps its position in the lock's queue.
 func (c *cluster) call(ctx context.Context, r *request) error {
-	r.key = cmp.Or(r.key, rand.Text())
-	r.timesSent = 0
-	r.needsConfirmation = r.kind == kindWait && len(c.nodes) == 1
-	limiter := c.limiters[r.kind]
+	if r.key == "" {
+		r.key = rand.Text()
+		r.content = encode(r.body)
+	}
 	spent := cmp.Or(r.spent, new(time.Duration))
 	failures := failures{}
 	var delay backoff
 
 	for ctx.Err() == nil && *spent < c.retryTimeoutOf(ctx, r) {
-		release := func() {}
-		if limiter != nil {
-			var permit chan struct{}
-			permit, release = limiter.acquire()
-			limit := c.retryTimeoutOf(ctx, r)
-			left, hasPermit := c.await(ctx, permit, limit-*spent)
-			// Time in the limiter's queue is not charged while other calls are being served.
-			*spent = limit - left
-			if !hasPermit {
-				release()
-				continue
-			}
-		}
-
 		started := now()
-		attemptCtx, cancel := context.WithTimeout(ctx, c.retryTimeoutOf(ctx, r)-*spent)
+		attemptCtx, cancel := ctx, func() {}
+		if limit := c.retryTimeoutOf(ctx, r); limit != forever {
+			attemptCtx, cancel = context.WithTimeout(ctx, limit-*spent)
+		}
 		isDone, err := c.try(attemptCtx, r, failures)
 		if !isDone {
-			if err == errQueued {
-				// Reset the backoff, but still sleep briefly: a node that is shutting down returns
-				// 202 immediately, which would cause a busy loop.
-				delay = 0
-			} else if isRateLimited(err) {
-				// A rate-limited attempt has no effect, so it must not prevent session reuse.
-				r.timesSent--
-			} else if r.onLimit != nil && hasCode(err, "limit") {
-				r.onLimit()
-			}
-			// Hold the permit during the backoff, so that thousands of calls do not flood a
-			// struggling cluster with retries.
 			delay.sleep(attemptCtx)
 		}
 		cancel()
-
-		release()
 		*spent += now() - started
 
 		if isDone {
 			return err
 		}
-		if r.kind == kindPlain && r.retryTimeout == forever && *spent > retryTimeout {
+		if r.kind < kindWait && r.retryTimeout == forever && *spent > retryTimeout {
 			c.warnOfOutage(failures)
 		}
-	}
-
-	if limiter != nil {
-		limiter.recordAbandoned()
 	}
 	return failures.wrap(cmp.Or(context.Cause(ctx), ErrUnavailable), c.nodes)
 }
 
-// await waits to receive from ready until ctx is done or the limit expires. The limit restarts
-// whenever the cluster serves another call, so that queueing behind a burst of requests is not
-// mistaken for an outage. await returns the remainder of the limit, and whether it received from
-// ready.
-func (c *cluster) await(
-	ctx context.Context, ready <-chan struct{}, limit time.Duration,
-) (time.Duration, bool) {
+// await waits to receive from ready, and reports whether it did so within the limit. The limit
+// restarts whenever the cluster serves another call, so that queueing behind a burst of requests is
+// not mistaken for an outage.
+func (c *cluster) await(ready <-chan struct{}, limit time.Duration) bool {
 	started := now()
-	left := func() time.Duration {
-		return max(started, time.Duration(c.lastServed.Load())) + limit - now()
-	}
-	for {
+	for left := limit; left > 0; {
 		select {
 		case <-ready:
-			return left(), true
-		case <-ctx.Done():
-			return 0, false
-		case <-time.After(left()):
-			if left() <= 0 {
-				return 0, false
-			}
+			return true
+		case <-time.After(left):
+			left = max(started, time.Duration(c.lastServed.Load())) + limit - now()
 		}
 	}
+	return false
 }
 
 // try makes one attempt at a request, and reports whether the call is finished, meaning that it
 // must not be retried.
 func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool, error) {
-	n := c.pick()
-	started := now()
-	err := c.attempt(ctx, n, r)
+	started, doubts := now(), r.doubts
+	n, err := c.attemptAnywhere(ctx, r)
+	if refusal, isRefusal := err.(*Error); isRefusal && refusal.isWithoutEffect {
+		r.doubts = max(r.doubts-1, doubts)
+	}
 	switch {
-	case isFinal(err):
+	case isFinal(err) || err == errQueued:
 		c.lastServed.Store(int64(now()))
 		c.hasWarned.Store(false)
 		return true, err
-	case err == errQueued:
-		clear(failures)
-		r.needsConfirmation = false
 	case ctx.Err() == nil:
 		c.avoid(n)
 		// A timeout is uninformative, so it does not replace an earlier error from this node,
@@ -238,7 +185,7 @@ func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool,
 		if !slices.ContainsFunc(c.nodes, func(n *node) bool { return failures[n] != errForeign }) {
 			return true, ErrOtherCluster
 		}
-	case ctx.Err() == context.DeadlineExceeded && c.limiters[r.kind] != nil &&
+	case ctx.Err() == context.DeadlineExceeded && n != nil && r.kind == kindPlain &&
 		now()-started > slowAfter:
 		// Treat the node as failed. Otherwise, callers whose deadlines are shorter than
 		// attemptTimeout would keep trying an unresponsive node and never fail over.

@@ -67,6 +67,8 @@ type Error struct {
 	// is the remaining time of the delay, or 0 if the delay has elapsed since the cluster
 	// responded.
 	RetryAfterMS int64 `json:"retry_after_ms"`
+
+	isWithoutEffect bool // whether the attempt is known to have had no effect
 }
 
 func (e *Error) Error() string { return fmt.Sprintf("%s [%s]", e.Detail, e.Code) }
@@ -87,13 +89,6 @@ func (e *Error) Is(target error) bool {
 func hasCode(err error, codes ...string) bool {
 	refusal, isRefusal := err.(*Error)
 	return isRefusal && slices.Contains(codes, refusal.Code)
-}
-
-// isRateLimited reports whether an attempt was rejected by the rate limit. Such an attempt has no
-// effect.
-func isRateLimited(err error) bool {
-	refusal, isRefusal := err.(*Error)
-	return isRefusal && refusal.Limit == "requests_per_second"
 }
 
 // isFinal reports whether err is the definitive result of a request: a success, or a rejection that

@@ -44,8 +44,7 @@ func TestLapsedWaitingSessionIsReplaced(t *testing.T) {
 	var isReplaced atomic.Bool
 	endpoint := intercept(t, shared.nodes[0].API,
 		func(w http.ResponseWriter, r *http.Request, forward http.Handler) {
-			// On a loaded host, the client may also retry the request that opens its first session.
-			if r.URL.Path == "/v1/sessions" && !isReplaced.Load() {
+			if r.Method == "DELETE" && !isReplaced.Load() {
 				// Check the count only once: later renewals can time out and start new failure
 				// streaks.
 				count := warnings(t, "renewal failed")
@@ -76,15 +75,14 @@ func TestRefusedRenewalIsRepeated(t *testing.T) {
 				forward.ServeHTTP(w, r)
 				return
 			}
+			content, _ := io.ReadAll(r.Body)
+			r.Body = io.NopCloser(bytes.NewReader(content))
 			answer := httptest.NewRecorder()
 			forward.ServeHTTP(answer, r)
-			var body struct{ Sessions []map[string]any }
-			json.Unmarshal(answer.Body.Bytes(), &body)
-			for _, row := range body.Sessions {
-				row["error"] = "forbidden"
-				row["expires_in_ms"] = 0
-				row["leases"] = 0
-			}
+			var request struct{ Sessions []string }
+			json.Unmarshal(content, &request)
+			row := map[string]any{"session": request.Sessions[0], "error": "forbidden"}
+			body := map[string]any{"sessions": []any{row}}
 			w.Header().Set("Lockring-Cluster", answer.Header().Get("Lockring-Cluster"))
 			json.NewEncoder(w).Encode(body)
 		})
@@ -146,7 +144,7 @@ func TestBurstNeedsFewConnections(t *testing.T) {
 			if now := running.Add(1); now > most.Load() {
 				most.Store(now)
 			}
-			if strings.HasSuffix(r.URL.Path, "/acquire") {
+			if !isRenewal(r) {
 				time.Sleep(100 * time.Millisecond) // lets unlimited requests pile up
 			}
 			running.Add(-1)
@@ -164,7 +162,7 @@ func TestBurstNeedsFewConnections(t *testing.T) {
 	}
 	until(t, "all locks are held", func() bool { return len(locks) == count })
 
-	if most.Load() > count/2 {
+	if most.Load() > count/10 {
 		t.Errorf("%d simultaneous requests", most.Load())
 	}
 	expect(t, client.Close(), nil)

@@ -160,13 +160,12 @@ func (l *Lock) release(period time.Duration) error {
 	if isFirst && err == ErrUnlocked {
 		// This is the result if the cluster serves no request for a TTL before the release ends.
 		err = ErrUnavailable
-		_, isClosed := s.client.cluster.await(context.Background(), s.closing.done, s.ttl)
-		if isClosed {
+		if s.client.cluster.await(s.closing.done, s.ttl) {
 			err = s.closing.err
 		}
 	} else if isFirst && s.client.active.Err() != nil {
 		// Close no longer waits for this release, and the process is probably about to exit.
-		s.client.cluster.await(context.Background(), s.closing.done, retryTimeout)
+		s.client.cluster.await(s.closing.done, retryTimeout)
 	}
 	if err != nil {
 		return fmt.Errorf("lockring: unlock %q: %w", s.state.label, err)

@@ -27,10 +27,11 @@ const (
 	// probeInterval is how often the client checks that a node is responsive while a request is
 	// waiting there for a lock.
 	probeInterval = time.Second
-	// With a single endpoint, the client sends no probes, because a load balancer would pass them to
-	// other nodes. Instead, it asks the node to confirm after confirmWindow that a request is queued.
+	// A node confirms after at most confirmWindow that a request has joined a lock's queue.
 	confirmWindow     = time.Second
 	confirmPreference = "respond-async, wait=1"
+	// The number of connections for requests that can neither wait nor be batched, such as reads.
+	otherConnectionsMax = 32
 	// The size limit of a response. A renewal of 8,192 sessions usually returns 1 MiB.
 	responseBytesMax = 64 << 20
 	// If a response is not from a lockring node, the error includes its body up to this size. A
@@ -48,6 +49,7 @@ type node struct {
 	url string
 	// Renewals have their own connections, so that no other request can delay them.
 	requests, renewals *http.Transport
+	others             *http.Transport // see otherConnectionsMax
 	// These times are values of now(), and are protected by cluster.mu.
 	lastResponse, avoidedUntil time.Duration
 
@@ -70,16 +72,20 @@ func newNode(endpoint string, config *tls.Config) (*node, error) {
 	}
 	d := &dialer{host: parsed.Hostname(), lookupHost: net.DefaultResolver.LookupHost}
 	d.lookUp() // Resolve the name now, so that a failover does not wait for DNS.
-	transport := func() *http.Transport {
+	transport := func(connectionsMax int) *http.Transport {
 		return &http.Transport{
 			DialContext:         d.dial,
 			TLSClientConfig:     config,
 			TLSHandshakeTimeout: attemptTimeout,
-			MaxIdleConnsPerHost: inFlightMax + releasesInFlightMax,
+			MaxIdleConnsPerHost: 96,
+			MaxConnsPerHost:     connectionsMax,
 			IdleConnTimeout:     30 * time.Second,
 		}
 	}
-	return &node{url: endpoint, requests: transport(), renewals: transport()}, nil
+	return &node{
+		url: endpoint, requests: transport(0), renewals: transport(0),
+		others: transport(otherConnectionsMax),
+	}, nil
 }
 
 // closeIdle closes the node's idle connections after a connection has failed. Behind a load
@@ -88,15 +94,17 @@ func newNode(endpoint string, config *tls.Config) (*node, error) {
 func (n *node) closeIdle() {
 	n.requests.CloseIdleConnections()
 	n.renewals.CloseIdleConnections()
+	n.others.CloseIdleConnections()
 }
 
-// A requestKind selects the timeout, the limiter and the connection pool of a request.
+// A requestKind selects the timeout and the connection pool of a request.
 type requestKind int
 
 const (
-	kindPlain   requestKind = iota
-	kindRelease             // has a separate limiter, so other requests cannot delay it
-	kindWait                // waits in the queue of a lock
+	kindPlain requestKind = iota
+	kindJoin              // joins the queue of a lock, unless the lock is free
+	kindWait              // waits for a lock after it has joined the queue
+	kindBatch
 	kindStream
 	kindRenewal
 	kindProbe // a health check; any response counts, because a gateway may respond itself
@@ -108,27 +116,32 @@ type request struct {
 	method, path string
 	key          string // the Idempotency-Key
 	body         any
+	content      []byte            // the encoded body
 	result       any               // what the body of a successful response is decoded into
 	onLine       func(line []byte) // called for each line of a stream, and with nil at the start
 	retryTimeout time.Duration     // for all attempts together
 	spent        *time.Duration    // time used of retryTimeout, if shared between requests
-	onLimit      func()            // called on a "limit" error other than the rate limit
 
 	sent time.Duration // when the last attempt was sent
-	// The number of times that the most recent cluster.call sent the request. This includes
-	// automatic retries by net/http, but not attempts that were rejected by the rate limit.
-	timesSent int
-	// Whether the request waits for a lock at a single endpoint, and is not known to be queued.
-	needsConfirmation bool
+	// The number of times that the request was sent and may have taken effect. This includes
+	// automatic retries by net/http.
+	doubts int
+}
+
+// encode returns the JSON of a request body, or nil if there is no body.
+func encode(body any) (content []byte) {
+	if body != nil {
+		content, _ = json.Marshal(body) // cannot fail for the types that this package uses
+	}
+	return content
 }
 
 // timeout returns how long a node may remain silent before the attempt fails, counting from when
 // the attempt has a connection.
 func (r *request) timeout() time.Duration {
-	if r.needsConfirmation {
-		return attemptTimeout + confirmWindow
-	}
 	switch r.kind {
+	case kindJoin:
+		return attemptTimeout + confirmWindow
 	case kindWait, kindRenewal:
 		// A node responds to a waiting request within 25 s, even if the lock is still not free. A
 		// renewal stays open this long because a late response is still useful.
@@ -143,6 +156,7 @@ func (r *request) timeout() time.Duration {
 func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+	// A single endpoint may be a load balancer, which would pass the probes to other nodes.
 	if r.kind == kindWait && len(c.nodes) > 1 {
 		go c.probeWhileWaiting(ctx, n, cancel)
 	}
@@ -151,7 +165,7 @@ func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
 	defer timeout.Stop()
 	trace := httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) {
 		r.sent = now()
-		r.timesSent++
+		r.doubts++
 		timeout.Reset(r.timeout())
 	}}
 	response, err := c.send(httptrace.WithClientTrace(ctx, &trace), n, r)
@@ -174,11 +188,8 @@ func (c *cluster) attempt(ctx context.Context, n *node, r *request) error {
 // send performs the HTTP request. It returns an error instead of the response if the response is
 // not from the expected cluster.
 func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response, error) {
-	var body []byte
-	if r.body != nil {
-		body, _ = json.Marshal(r.body) // cannot fail for the types that this package uses
-	}
-	request, err := http.NewRequestWithContext(ctx, r.method, n.url+r.path, bytes.NewReader(body))
+	body := bytes.NewReader(r.content)
+	request, err := http.NewRequestWithContext(ctx, r.method, n.url+r.path, body)
 	if err != nil {
 		return nil, err
 	}
@@ -187,7 +198,7 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	// If r.key is empty, the header has no values and is not sent. Its presence in the map still
 	// allows net/http to retry the request if the node has just closed an idle connection.
 	request.Header["Idempotency-Key"] = strings.Fields(r.key)
-	if r.needsConfirmation {
+	if r.kind == kindJoin {
 		request.Header.Set("Prefer", confirmPreference)
 	} else if strings.HasSuffix(r.path, "/acquire") {
 		request.Header.Set("Prefer", "respond-async")
@@ -199,6 +210,8 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	transport := n.requests
 	if r.kind == kindRenewal {
 		transport = n.renewals
+	} else if r.kind <= kindJoin && !r.isBatchable() {
+		transport = n.others
 	}
 	response, err := transport.RoundTrip(request)
 	if err != nil {
@@ -244,7 +257,7 @@ func withExplanation(err error, response *http.Response) error {
 }
 
 // read consumes the response. It passes the lines of a stream to r.onLine, restarting timeout after
-// each line. Otherwise it decodes the body into r.result, or returns it as an *Error.
+// each line. Otherwise it decodes the body.
 func (r *request) read(response *http.Response, timeout *time.Timer) error {
 	if r.kind == kindStream && response.StatusCode == http.StatusOK {
 		r.onLine(nil)
@@ -257,21 +270,34 @@ func (r *request) read(response *http.Response, timeout *time.Timer) error {
 		return cmp.Or(lines.Err(), io.ErrUnexpectedEOF)
 	}
 	content, err := io.ReadAll(io.LimitReader(response.Body, responseBytesMax))
-	switch {
-	case err != nil || r.kind == kindProbe:
+	if err != nil || r.kind == kindProbe {
 		return err
-	case response.StatusCode == http.StatusAccepted:
+	}
+	return r.decode(response.StatusCode, content)
+}
+
+// decode decodes the body of a response into r.result, or returns it as an *Error.
+func (r *request) decode(status int, content []byte) error {
+	if status >= 300 {
+		var refusal struct {
+			Error
+			Certainty string
+		}
+		if err := json.Unmarshal(content, &refusal); err != nil {
+			return err
+		}
+		refusal.isWithoutEffect = refusal.Certainty == "no_effect"
+		return &refusal.Error
+	}
+
+	var err error
+	if r.result != nil {
+		err = json.Unmarshal(content, r.result)
+	}
+	if err == nil && status == http.StatusAccepted {
 		return errQueued
-	case response.StatusCode < 300 && r.result == nil:
-		return nil
-	case response.StatusCode < 300:
-		return json.Unmarshal(content, r.result)
 	}
-	refusal := new(Error)
-	if err := json.Unmarshal(content, refusal); err != nil {
-		return err
-	}
-	return refusal
+	return err
 }
 
 // probeWhileWaiting probes n while an attempt is waiting there for a lock, and cancels the attempt

@@ -17,9 +17,12 @@ const (
 	requestBytesMax = 1 << 20
 	sessionBytes    = 128
 	// The maximum number of hedged requests for one late request. An attempt sends at most one for
-	// each hedgeInterval in its timeout.
+	// each hedgeInterval in its timeout, and with multiple endpoints, one to each of the others.
 	hedgesMax     = 8
 	hedgeInterval = 100 * time.Millisecond
+	// A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake,
+	// and a node that resumes after a stall skips those of closed connections.
+	openHedgesMax = 3
 	// The maximum backoff after a failed renewal. It is short because a new Raft leader is elected
 	// within a second.
 	renewalBackoffMax = 250 * time.Millisecond
@@ -33,7 +36,7 @@ const (
 // because a late renewal causes locks to be lost.
 //
 //   - When a session is due, one request renews it together with all sessions that are due soon.
-//   - Renewals use dedicated connections and bypass the concurrency limiter.
+//   - Renewals use dedicated connections, and are never queued for a batch.
 //   - Requests are hedged: if a response is late, copies of the request follow in quick succession,
 //     each on a new connection. The first request stays open, because its response still extends
 //     the sessions, counting from when it was sent.
@@ -88,8 +91,7 @@ func newRenewer(c *cluster) *renewer {
 	return &renewer{cluster: c, schedules: make(map[*session]*schedule), wakeTime: forever}
 }
 
-// add starts renewing a session, until it is lost or closed. sent is when the request that opened
-// or last renewed the session was sent.
+// add starts renewing a session, until it is lost or closed. sent is when its TTL started.
 func (r *renewer) add(s *session, sent time.Duration) {
 	entry := &schedule{ttl: s.ttl, attempted: sent}
 	entry.succeeded(sent)
@@ -146,6 +148,9 @@ func (r *renewer) round() {
 			// The hedged requests take up to another timeout.
 			hedges, failure = min(hedgesMax, int(timeout/hedgeInterval)), failure+timeout
 		}
+		if others := len(r.cluster.nodes) - 1; others > 0 {
+			hedges = min(hedges, others)
+		}
 		for _, s := range sessions {
 			// Schedule the retry in advance, as if the attempt will time out. This keeps the next
 			// round from renewing the same sessions while the request is in flight.
@@ -200,7 +205,6 @@ type renewal struct {
 	Missing     []uint64 // the fencing tokens of the held leases that no longer exist
 	Granted     *struct {
 		lease
-		Mode         any
 		HoldEndsInMS *int64 `json:"hold_ends_in_ms"`
 	} // the lease on the awaited lock
 	Revoked []struct {
@@ -215,10 +219,12 @@ type renewal struct {
 func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration, hedges int) {
 	started := now()
 	ctx, cancel := context.WithCancel(context.Background())
-	send := func(to *node) error {
+	send := func(ctx context.Context, to *node) error {
 		err := r.send(ctx, to, sessions, timeout)
 		if err == nil {
 			cancel()
+		} else if ctx.Err() != nil {
+			to.renewals.CloseIdleConnections() // Otherwise, net/http would go on connecting.
 		}
 		return err
 	}
@@ -233,8 +239,13 @@ func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration, h
 			other.renewals.CloseIdleConnections()
 		}
 		isLive := func(s *session) bool { return s.held.Err() == nil }
+		var cancels []context.CancelFunc
 		for i := 1; i <= hedges && ctx.Err() == nil && slices.ContainsFunc(sessions, isLive); i++ {
-			go send(nodes[(slices.Index(nodes, n)+i)%len(nodes)])
+			copyCtx, cancel := context.WithCancel(ctx)
+			if cancels = append(cancels, cancel); i > openHedgesMax {
+				cancels[i-1-openHedgesMax]()
+			}
+			go send(copyCtx, nodes[(slices.Index(nodes, n)+i)%len(nodes)])
 			interval := timeout / time.Duration(hedges)
 			sleep(ctx, interval/2+rand.N(interval/2))
 		}
@@ -243,7 +254,7 @@ func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration, h
 		}
 	})
 	// After the timeout, the timer's function handles the failure.
-	if err := send(n); late.Stop() && err != nil {
+	if err := send(ctx, n); late.Stop() && err != nil {
 		r.avoid(n)
 		r.retry(n, sessions, started, err)
 	}
@@ -259,10 +270,13 @@ func (r *renewer) send(
 		ids[i] = s.id
 		checks[i] = s.leaseCheck()
 	}
-	var response struct{ Sessions []renewal }
+	var response struct {
+		Sessions []renewal
+		Omitted  int
+	}
 	request := request{
-		kind: kindRenewal, method: "POST", path: "/v1/sessions/renew",
-		body: map[string]any{"sessions": ids, "checks": checks}, result: &response,
+		kind: kindRenewal, method: "POST", path: "/v1/sessions/renew", result: &response,
+		content: encode(map[string]any{"sessions": ids, "checks": checks, "brief": true}),
 	}
 
 	started := now()
@@ -270,15 +284,26 @@ func (r *renewer) send(
 	if err != nil {
 		return err
 	}
+	if len(response.Sessions)+response.Omitted != len(sessions) {
+		return errors.New("the response does not account for all sessions")
+	}
 	r.isSlow.Store(now()-started >= timeout)
 
+	results := make(map[string]renewal, len(response.Sessions))
+	for _, result := range response.Sessions {
+		results[result.Session] = result
+	}
 	var refused []*session
 	r.mu.Lock()
-	for i, s := range sessions[:min(len(sessions), len(response.Sessions))] {
-		if result := response.Sessions[i]; result.Error != "" {
+	for _, s := range sessions {
+		result, isListed := results[s.id]
+		if !isListed {
+			result.ExpiresInMS = milliseconds(s.ttl)
+		}
+		if result.Error != "" {
 			refused = append(refused, s)
 			err = errors.New(result.Error)
-		} else if result.Session == s.id {
+		} else {
 			s.renewed(request.sent, result)
 			if entry := r.schedules[s]; entry != nil {
 				entry.succeeded(request.sent)

@@ -254,7 +254,7 @@ func (m *Member) join(ctx context.Context) (*session, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.awaitDeathReports(ctx, time.Second)
+	c.awaitDeathReports(ctx)
 	ctx, cancel = mergeCancel(ctx, s.held)
 	defer cancel()
 

@@ -3,7 +3,8 @@ package lockring
 import (
 	"cmp"
 	"context"
-	"encoding/json"
+	"crypto/rand"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"maps"
@@ -16,6 +17,9 @@ import (
 // session.
 const listedMax = 100
 
+// sessionIDBytes is the length of a session ID in hexadecimal digits.
+const sessionIDBytes = 32
+
 // noPeriod is the period of an ordinary release, after which the lock is free immediately.
 const noPeriod time.Duration = 0
 
@@ -27,24 +31,22 @@ var errGrantedByRenewal = errors.New("a renewal has reported the grant")
 // The cluster would allow many calls to share a session, but a session per call has two advantages.
 // First, goroutines exclude each other like separate processes. Second, closing the session undoes
 // everything that a canceled call has done, including the effect of a delayed request that arrives
-// later, so it is harmless if the cluster executes a request twice. If no delayed request can still
-// arrive, the next call can reuse the session ID: see [Client.keepIdle].
+// later, so it is harmless if the cluster executes a request twice.
 //
 // The fields are grouped by how they are synchronized.
 type session struct {
-	// These fields are set before the session is shared, and are read without locking. The only
-	// later write is in [Client.takeIdle], which replaces the settings while it holds state.mu.
+	// These fields are set before the session is shared, and are read without locking.
 	client *Client
 	id     string
 	settings
-	removeFromLivenessFile func()
-	// The highest fencing token of the earlier calls that used this session. After a restore, a
-	// renewal can report one of their leases as granted.
-	released uint64
+
+	// Whether a response has shown that the session was opened.
+	isOpen atomic.Bool
+	// Whether the session may exist in the cluster, and must therefore be closed.
+	mayExist atomic.Bool
 
 	sessionSignals
 	closing sessionClosing
-	reuse   sessionReuse
 	state   sessionState
 }
 
@@ -80,19 +82,8 @@ type sessionClosing struct {
 	err error
 }
 
-// sessionReuse contains the atomic flags that control the reuse of a session through the idle pool.
-type sessionReuse struct {
-	// Whether the session can go into the idle pool. This requires that it was used for a single
-	// lock and that each request got a response on the first attempt, so that no delayed request
-	// can still arrive.
-	isReusable atomic.Bool
-	// Whether the session came from the idle pool, and no response has shown since then that it
-	// still exists.
-	wasIdle atomic.Bool
-}
-
-// sessionState contains the fields that mu protects. Some readers of label and isIdle do not lock
-// mu, because they run after the last write.
+// sessionState contains the fields that mu protects. Some readers of label and
+// removeFromLivenessFile do not lock mu, because they run after the last write.
 type sessionState struct {
 	mu     sync.Mutex
 	fences map[string]uint64
@@ -112,40 +103,60 @@ type sessionState struct {
 	timer             *time.Timer // calls onTimer to detect the expiry
 	label             string      // the lock names for messages; empty until a Lock is returned
 	isClosing         bool        // whether close has been called
-	isIdle            bool        // whether the session was pooled and has not been reused
+
+	removeFromLivenessFile func()
 }
 
-// openSession opens a session in the cluster and starts renewing it.
+// sessionRequest contains the settings of a new session in a request.
+type sessionRequest struct {
+	Owner       string `json:"owner"`
+	TTLMS       int64  `json:"ttl_ms"`
+	LockDelayMS int64  `json:"lock_delay_ms,omitempty"`
+}
+
+func (s *settings) sessionRequest() *sessionRequest {
+	return &sessionRequest{s.owner, milliseconds(s.ttl), milliseconds(s.lockDelay)}
+}
+
+// openSession opens a session without a lock, and starts renewing it.
 func (c *Client) openSession(ctx context.Context, settings settings) (*session, error) {
 	var opened struct {
 		Session     string
 		ExpiresInMS int64 `json:"expires_in_ms"`
 	}
-	r := request{method: "POST", path: "/v1/sessions", result: &opened}
-	r.body = map[string]any{
-		"owner":         settings.owner,
-		"ttl_ms":        milliseconds(settings.ttl),
-		"lock_delay_ms": milliseconds(settings.lockDelay),
-	}
-	r.onLimit = c.closeIdleSessions // Idle sessions count toward the access token's quota.
+	body := settings.sessionRequest()
+	r := request{method: "POST", path: "/v1/sessions", body: body, result: &opened}
 	settings.limitRetries(&r)
 	if err := c.cluster.call(ctx, &r); err != nil {
 		return nil, err
 	}
 
-	s := newSession(c, opened.Session, settings, localDeadline(r.sent, opened.ExpiresInMS))
-	s.removeFromLivenessFile = c.liveness.add(c.cluster.id(), s.id)
-	c.mu.Lock()
-	c.sessions[s] = struct{}{}
-	c.mu.Unlock()
-
-	if c.active.Err() != nil {
-		// A concurrent Close may have listed the sessions before this one was added.
+	s := c.addSession(opened.Session, settings)
+	s.start(r.sent, opened.ExpiresInMS)
+	if s.held.Err() != nil {
 		s.close(ErrClosed, noPeriod)
 		return nil, ErrClosed
 	}
-	c.renewer.add(s, r.sent)
 	return s, nil
+}
+
+func newSessionID() string {
+	var id [sessionIDBytes / 2]byte
+	rand.Read(id[:])
+	return hex.EncodeToString(id[:])
+}
+
+// addSession returns a session that has not started yet. The caller must close it.
+func (c *Client) addSession(id string, settings settings) *session {
+	s := newSession(c, id, settings, forever)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.sessions[s] = struct{}{}
+	if c.active.Err() != nil {
+		// A concurrent Close may have listed the sessions before this one was added.
+		s.end(ErrClosed)
+	}
+	return s
 }
 
 func newSession(c *Client, id string, settings settings, expires time.Duration) *session {
@@ -164,25 +175,25 @@ func newSession(c *Client, id string, settings settings, expires time.Duration) 
 	}
 	s.held, s.end = context.WithCancelCause(context.Background())
 	s.state.timer = time.AfterFunc(forever, s.onTimer)
-	if s.kind != memberSession {
-		s.onTimer()
-	}
 	return s
 }
 
-// call sends an acquire or release request, and updates the session's reuse flags from the result.
-func (s *session) call(ctx context.Context, r *request) error {
-	err := s.client.cluster.call(ctx, r)
-	isServed := err == nil || hasCode(err, "held", "delayed")
-	if isServed {
-		s.reuse.wasIdle.Store(false)
+// start starts renewing the session, which a request has opened that was sent at the given time.
+func (s *session) start(sent time.Duration, expiresInMS int64) {
+	c := s.client
+	remove := c.liveness.add(c.cluster.id(), s.id)
+	s.state.mu.Lock()
+	s.state.removeFromLivenessFile = remove
+	s.state.expires = localDeadline(sent, expiresInMS)
+	if s.kind != memberSession {
+		s.setTimer()
 	}
-	// If the request was sent more than once, a delayed duplicate could still arrive and affect the
-	// next call that uses the session.
-	if r.timesSent != 1 || !isServed {
-		s.reuse.isReusable.Store(false)
-	}
-	return err
+	s.state.mu.Unlock()
+
+	s.mayExist.Store(true)
+	s.isOpen.Store(true)
+	// Part of the TTL has passed if the request has waited or was retried.
+	c.renewer.add(s, sent-max(s.ttl-time.Duration(expiresInMS)*time.Millisecond, 0))
 }
 
 // check returns nil while the session and its leases are guaranteed to exist. After that, it
@@ -278,9 +289,6 @@ func (s *session) granted(sent time.Duration, response grant) {
 // addLeases implements granted. s.state.mu must be held.
 func (s *session) addLeases(sent time.Duration, response grant) {
 	for _, lease := range response.Leases {
-		if lease.Fence <= s.released {
-			s.end(fmt.Errorf("%w: a restore brought back a lease that had been released", ErrLost))
-		}
 		s.state.fences[lease.Lock] = lease.Fence
 		if lease.Index != nil {
 			s.state.indexes[lease.Lock] = *lease.Index
@@ -300,11 +308,6 @@ func (s *session) renewed(sent time.Duration, response renewal) {
 	// holder may already have stopped its work.
 	s.endIfExpired()
 	if s.held.Err() != nil {
-		// The locks are released or lost. After a release, the session may go to the idle pool, so
-		// still record the new deadline, which the next call inherits. Otherwise, a reused session
-		// whose locks are held only briefly would never be extended, because each renewal response
-		// would arrive after the release.
-		s.state.expires = max(s.state.expires, localDeadline(sent, response.ExpiresInMS))
 		return
 	}
 
@@ -331,21 +334,11 @@ func (s *session) renewed(sent time.Duration, response renewal) {
 		s.end(errBroken)
 	default:
 		s.state.expires = max(s.state.expires, localDeadline(sent, response.ExpiresInMS))
-		// A restore can bring back a lease or a queued request of an earlier acquisition.
-		it := response.Granted
-		if it != nil && it.Lock == s.state.awaited && s.isRequested(it.Mode) && it.Fence > s.released {
+		if it := response.Granted; it != nil && it.Lock == s.state.awaited {
 			s.addLeases(sent, grant{Leases: []lease{it.lease}, HoldEndsInMS: it.HoldEndsInMS})
 			s.state.endWait(errGrantedByRenewal)
 		}
 	}
-}
-
-// isRequested reports whether mode, decoded from JSON, is the lock mode of this acquisition.
-func (s *session) isRequested(mode any) bool {
-	// Encoding cannot fail for strings and maps of numbers.
-	want, _ := json.Marshal(cmp.Or[any](s.mode, "exclusive"))
-	got, _ := json.Marshal(mode)
-	return string(got) == string(want)
 }
 
 // loseIfHeld ends s.held because the client is closing. It reports whether the application has a
@@ -363,10 +356,9 @@ func (s *session) loseIfHeld() bool {
 	return true
 }
 
-// close asynchronously releases the session's locks and cancels its queued requests, then deletes
-// the session or returns it to the idle pool. If period > 0, the locks cannot be acquired again
-// until period has passed since they were granted (once_per_ms). close is idempotent; it reports
-// whether this was the first call.
+// close asynchronously releases the session's locks and cancels its queued requests. If period > 0,
+// the locks cannot be acquired again until period has passed since they were granted (once_per_ms).
+// close is idempotent; it reports whether this was the first call.
 func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 	s.closing.once.Do(func() {
 		isFirst = true
@@ -390,18 +382,17 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 			// the lock delay.
 			query = "?gave_up=true"
 		}
-		mayKeep := cause == ErrUnlocked && !isLost && s.reuse.isReusable.Load()
 
 		go func() {
-			// Deleting the session also releases its locks. Separate releases are needed only to
-			// keep the session for reuse, or to start a period.
-			if !mayKeep && period <= 0 {
+			// Deleting the session also releases its locks, but cannot start a period.
+			if period > 0 {
+				s.closing.err = s.complete(fences, period)
+				_ = s.delete(0, query) // The result of the release is the one to report.
+			} else if s.mayExist.Load() {
 				s.closing.err = s.delete(len(fences), query)
-			} else {
-				s.closing.err = s.release(fences, period)
-				if !mayKeep || !s.reuse.isReusable.Load() || !s.client.keepIdle(s) {
-					_ = s.delete(0, query) // The result of the release is the one to report.
-				}
+			}
+			if s.isOpen.Load() {
+				s.state.removeFromLivenessFile()
 			}
 
 			s.client.mu.Lock()
@@ -413,19 +404,12 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 	return isFirst
 }
 
-// release releases the given leases and keeps the session open. It returns an error if a lease had
-// already ended.
-func (s *session) release(fences map[string]uint64, period time.Duration) (result error) {
+// complete releases the given leases with a period. It returns an error if a lease or the session
+// had already ended, because the period has then not started.
+func (s *session) complete(fences map[string]uint64, period time.Duration) (result error) {
 	for name, fence := range fences {
-		body := map[string]any{"session": s.id, "fence": fence}
-		if period > 0 {
-			body["once_per_ms"] = milliseconds(period)
-		}
-		err := s.sendRelease("POST", lockPath(name)+"/release", body, nil)
-		// With a period, an ended session is an error, because the period has not started.
-		if period > 0 || !endedDuringRelease(err) {
-			result = cmp.Or(result, err)
-		}
+		body := map[string]any{"session": s.id, "fence": fence, "once_per_ms": milliseconds(period)}
+		result = cmp.Or(result, s.sendRelease("POST", lockPath(name)+"/release", body, nil))
 	}
 	return result
 }
@@ -433,9 +417,8 @@ func (s *session) release(fences map[string]uint64, period time.Duration) (resul
 // delete closes the session in the cluster. It returns errBroken if the cluster released fewer
 // leases than the given number.
 func (s *session) delete(leases int, query string) error {
-	defer s.removeFromLivenessFile()
 	var ended struct {
-		Released []any
+		Released []struct{}
 		Replayed bool
 	}
 	err := s.sendRelease("DELETE", "/v1/sessions/"+s.id+query, nil, &ended)
@@ -449,9 +432,8 @@ func (s *session) delete(leases int, query string) error {
 }
 
 func (s *session) sendRelease(method, path string, body, result any) error {
-	return s.call(context.Background(), &request{
-		kind: kindRelease, method: method, path: path, body: body, result: result,
-		retryTimeout: s.ttl + retryTimeout,
+	return s.client.cluster.call(context.Background(), &request{
+		method: method, path: path, body: body, result: result, retryTimeout: s.ttl + retryTimeout,
 	})
 }
 

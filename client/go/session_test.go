@@ -47,11 +47,7 @@ func TestRenewalDeliversOnlyTheAwaitedGrant(t *testing.T) {
 	s := waitingSession(t, time.Hour)
 	ctx, stop := s.awaitGrant(context.Background(), "b")
 	defer stop()
-	s.released = 1
-	renew(t, s, `{"granted": {"lock": "a", "mode": "exclusive", "fence": 5}}`)
-	renew(t, s, `{"granted": {"lock": "b", "mode": "exclusive", "fence": 1}}`)
-	s.mode = map[string]int{"permits": 1, "of": 5}
-	if renew(t, s, `{"granted": {"lock": "b", "mode": "shared", "fence": 2}}`); ctx.Err() != nil {
+	if renew(t, s, `{"granted": {"lock": "a", "mode": "exclusive", "fence": 5}}`); ctx.Err() != nil {
 		t.Error(s.state.fences)
 	}
 	renew(t, s, `{"granted": {"lock": "b", "mode": {"permits": 1, "of": 5}, "fence": 2,

@@ -45,7 +45,9 @@ func descriptorsMax() int {
 // sessions.
 const livenessFileBytesMax = 16 << 20
 
-const sessionIDBytes = 32
+// livenessFileTimeMin is how long a file is kept after its creation even if it lists no session, so
+// that a caller does not create one for each lock.
+const livenessFileTimeMin = time.Second
 
 var sessionIDPattern = regexp.MustCompile("^[0-9a-f]{32}$")
 
@@ -53,7 +55,7 @@ var sessionIDPattern = regexp.MustCompile("^[0-9a-f]{32}$")
 // alive. When the process dies, the kernel unlocks the file. Another process on the host can then
 // report the death to the cluster, which releases the locks before their TTL expires.
 //
-// The file exists only while the client has sessions. Its format is specified in
+// The file is deleted when the client has no sessions. Its format is specified in
 // docs/internals/client-specification.md.
 type livenessFile struct {
 	mu       sync.Mutex
@@ -61,6 +63,7 @@ type livenessFile struct {
 	path     string
 	size     int64
 	sessions int
+	isYoung  bool    // see livenessFileTimeMin
 	free     []int64 // offsets of blanked lines, which can be reused
 }
 
@@ -69,7 +72,7 @@ type livenessFile struct {
 func (l *livenessFile) add(cluster, session string) (remove func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !sessionIDPattern.MatchString(session) {
+	if len(session) != sessionIDBytes {
 		return func() {}
 	}
 	if l.file == nil {
@@ -98,7 +101,21 @@ func (l *livenessFile) remove(offset int64) {
 	_, _ = l.file.WriteAt(bytes.Repeat([]byte{' '}, sessionIDBytes), offset)
 	l.free = append(l.free, offset)
 	l.sessions--
-	if l.sessions == 0 {
+	if !l.isYoung {
+		l.deleteIfEmpty()
+	}
+}
+
+// deleteIfUnused deletes the file as soon as it lists no session.
+func (l *livenessFile) deleteIfUnused() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.isYoung = false
+	l.deleteIfEmpty()
+}
+
+func (l *livenessFile) deleteIfEmpty() {
+	if l.file != nil && l.sessions == 0 {
 		os.Remove(l.path)
 		l.file.Close()
 		l.file = nil
@@ -134,13 +151,16 @@ func (l *livenessFile) create(cluster, first string) error {
 	l.file = file
 	l.path = path
 	l.size = int64(len(line))
+	l.isYoung = true
+	time.AfterFunc(livenessFileTimeMin, l.deleteIfUnused)
 	return nil
 }
 
 // findDead calls report with the sessions of each dead process, and deletes that process's liveness
 // file if report returns true. The file stays locked during the call, so that no other process
-// reports the same death.
-func findDead(cluster string, report func(sessions []string) bool) {
+// reports the same death. Learning the cluster ID costs a round trip, so findDead calls cluster
+// only if a dead process had sessions.
+func findDead(cluster func() string, report func(sessions []string) bool) {
 	directory, err := livenessDirectory()
 	if err != nil {
 		return
@@ -148,7 +168,7 @@ func findDead(cluster string, report func(sessions []string) bool) {
 	entries, _ := os.ReadDir(directory)
 	for _, entry := range entries {
 		path := filepath.Join(directory, entry.Name())
-		if !strings.HasPrefix(entry.Name(), cluster+"-") || strings.HasSuffix(path, ".new") {
+		if strings.HasSuffix(path, ".new") {
 			continue
 		}
 		// Without O_NONBLOCK, opening a FIFO would block until it had a writer.
@@ -156,7 +176,9 @@ func findDead(cluster string, report func(sessions []string) bool) {
 		if err != nil {
 			continue
 		}
-		if sessions, isDead := deadSessions(file); isDead && report(sessions) {
+		sessions, isDead := deadSessions(file)
+		if isDead && (len(sessions) == 0 ||
+			strings.HasPrefix(entry.Name(), cluster()+"-") && report(sessions)) {
 			os.Remove(path)
 		}
 		file.Close()

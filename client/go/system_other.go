@@ -21,4 +21,6 @@ type livenessFile struct{}
 
 func (*livenessFile) add(string, string) (remove func()) { return func() {} }
 
-func findDead(string, func([]string) bool) {}
+func (*livenessFile) deleteIfUnused() {}
+
+func findDead(func() string, func([]string) bool) {}
