@@ -1,10 +1,9 @@
 /**
  * Acquires the locks of one call to `lock`, `lockAll` or `campaign`.
  *
- * An acquisition takes an idle session from the pool or opens a new session, and then requests the
- * locks in that session. If the session is lost before all locks are granted, the acquisition
- * starts over with a new session, because a late response could grant a lease that has already
- * ended. Retries of individual requests are left to `cluster.ts`.
+ * The first request of an acquisition opens its session. If the session is lost before all locks
+ * are granted, the acquisition starts over with a new session, because a late response could grant
+ * a lease that has already ended. Retries of individual requests are left to `cluster.ts`.
  */
 
 import os from "node:os";
@@ -12,17 +11,16 @@ import { debuglog } from "node:util";
 
 import { bootTime, keepAlive } from "./clock.js";
 import { type Call, Deadline, isRefused, lockPath, type Response } from "./cluster.js";
-import { reserveDescriptor } from "./descriptors.js";
+import { withDescriptor } from "./descriptors.js";
 import { checkDuration, checkTimeout } from "./durations.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
 import { RefusedError } from "./errors.js";
 import { readHolders } from "./observer.js";
 import type { LockOptions } from "./options.js";
-import type { UnusedSession } from "./pool.js";
 import type { Grant } from "./renewer.js";
-import { type Context, localDeadline, type OpenResponse, Session } from "./session.js";
+import { type Context, localDeadline, Session } from "./session.js";
 import { clearTimeout, performance, setTimeout } from "./timers.js";
-import { abortable, sleep, type Signals, throwIfAborted } from "./waiting.js";
+import { sleep, type Signals, throwIfAborted } from "./waiting.js";
 
 const debug = debuglog("lockring");
 /** With `NODE_DEBUG=lockring`, the client logs a lock's holders after waiting this long. */
@@ -30,16 +28,10 @@ const LONG_WAIT_MS = 30_000;
 /** The highest `wait_ms` that the cluster accepts. */
 const WAIT_MS_MAX = 86_400_000;
 /**
- * Once this many requests are waiting for locks, a new call first tries its lock without waiting.
- * The call then joins the lock's queue only if the process has a file descriptor to spare.
+ * The minimum time between two requests of a wait. A node that is shutting down responds
+ * immediately that the request is still queued, which would otherwise cause a busy loop.
  */
-const TRY_FIRST_THRESHOLD = 16;
-/**
- * A call that cannot get a file descriptor polls its lock instead of joining the queue. The delay
- * between attempts is `1000 + n * POLL_INTERVAL_MS` milliseconds, where `n` is the number of other
- * calls that are polling.
- */
-const POLL_INTERVAL_MS = 10;
+const POLL_INTERVAL_MS = 50;
 /** How many times a lost session is still replaced after `waitMs` has elapsed. */
 const LATE_REPLACEMENTS_MAX = 2;
 /**
@@ -49,9 +41,6 @@ const UNDO_MS_MAX = 1_000;
 const DEFAULT_TTL_MS = 10_000;
 const OWNER_BYTES_MAX = 128;
 const DEFAULT_OWNER = defaultOwner();
-
-/** The number of calls in this thread that are sleeping between two polls of a lock. */
-let pollingCalls = 0;
 
 interface MultiGrant extends Pick<Grant, "hold_ends_in_ms"> {
   leases: { lock: string; fence: number; index?: number | null }[];
@@ -65,8 +54,8 @@ export class Acquisition {
    */
   readonly #names: string[];
   readonly #options: LockOptions;
-  /** The body of the request that opens a session: the TTL, the lock delay and the owner. */
-  readonly #settings: object;
+  /** The settings with which a request opens a session. */
+  readonly #settings: { ttl_ms: number; lock_delay_ms?: number; owner: string };
   /** The `performance.now()` time at which the caller's `waitMs` elapses. */
   readonly #endsAt: number;
   readonly #deadline: Deadline;
@@ -82,7 +71,7 @@ export class Acquisition {
     this.#context = context;
     this.#names = [...new Set(names)].sort(compareBytes);
     this.#options = options;
-    const { ttlMs = DEFAULT_TTL_MS, lockDelayMs = 0, owner = DEFAULT_OWNER } = options;
+    const { ttlMs = DEFAULT_TTL_MS, lockDelayMs, owner = DEFAULT_OWNER } = options;
     this.#settings = { ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner };
     this.#endsAt = performance.now() + (options.waitMs ?? Infinity);
     this.#deadline = new Deadline(context.cluster, this.#leftMs);
@@ -97,45 +86,29 @@ export class Acquisition {
    * session while it is waiting, a `lock` call fails, whereas a campaign starts over.
    */
   async run(kind: "lock" | "campaign"): Promise<Session> {
-    const { cluster, pool } = this.#context;
-    throwIfAborted([this.#options.signal, cluster.closed]);
+    const { cluster, liveness } = this.#context;
+    const reported = liveness.reportDeaths();
+    if (reported) await reported;
 
-    const key = JSON.stringify(this.#settings);
     let lateReplacementsLeft = LATE_REPLACEMENTS_MAX;
-    let abandoned: Session | undefined;
-    // Only the first attempt uses an idle session.
-    for (let idle = pool.take(key); ; idle = undefined) {
-      if (abandoned && kind === "lock") await this.#closeAndCheckCancelled(abandoned);
-      const unused = idle ?? (await this.#open(key));
-      const session = new Session(this.#context, this.#names, unused);
-      session.mayHaveEndedWhileIdle = idle !== undefined;
-
+    for (;;) {
+      throwIfAborted([this.#options.signal, cluster.closed]);
+      const session = new Session(this.#context, this.#names, this.#settings.ttl_ms);
       try {
         await this.#acquireIn(session);
-        throwIfAborted(this.#signals(session));
+        throwIfAborted([this.#options.signal, cluster.closed]);
+        if (session.hasEnded) throw session.signal.reason;
         session.isHeld = true;
         return session;
       } catch (failure) {
         const error = toPublicError(failure, session);
         // Always clean up the session: the cluster may have granted a lock despite the failure.
-        const closed = isNotFree(failure)
-          ? session.release().catch(() => {})
-          : session.abandon(error);
+        const closed = session.abandon(error);
         if (error instanceof UnavailableError) throw error;
         // Wait briefly for the release of any locks that were granted, because the process may exit
         // as soon as this call throws.
         if (session.leases > 0) await sleep(UNDO_MS_MAX, [], closed);
         if (kind === "lock") throwIfCancelled(session);
-
-        // After `held` or `delayed`, the session may have returned to the pool and be in use by
-        // another acquisition, so `#closeAndCheckCancelled` must not close it.
-        abandoned = isRefused(failure, "held", "delayed") ? undefined : session;
-        if (idle && failure instanceof RefusedError && !isNotFree(failure)) {
-          // The access token may have been replaced since the idle sessions were opened, in which
-          // case the cluster would reject all of them. Retry with a new session.
-          pool.clear();
-          continue;
-        }
 
         const isLost = error instanceof LockLostError;
         const wasNotFree = error instanceof LockTimeoutError;
@@ -150,6 +123,7 @@ export class Acquisition {
           lateReplacementsLeft--;
         }
         debug("replacing the session: %s", error);
+        if (kind === "lock" && isLost) await this.#closeAndCheckCancelled(session);
       }
     }
   }
@@ -177,37 +151,11 @@ export class Acquisition {
     throwIfCancelled(session);
   }
 
-  async #open(key: string): Promise<UnusedSession> {
-    const { cluster, pool } = this.#context;
-    try {
-      const { body, sentAt } = await cluster.call<OpenResponse>({
-        method: "POST",
-        path: "/v1/sessions",
-        body: () => this.#settings,
-        once: true,
-        deadline: this.#deadline,
-        signals: [this.#options.signal],
-        // Idle sessions count toward the access token's quota, so close them to make room.
-        onFailure: (error) => {
-          if (isRefused(error, "limit")) pool.clear();
-        },
-      });
-      const expiresAt = localDeadline(sentAt, body.expires_in_ms);
-      return { id: body.session, key, ttlMs: body.ttl_ms, expiresAt, released: 0 };
-    } catch (error) {
-      if (!isRefused(error, "session_gone")) throw error;
-      // An earlier attempt opened a session, but the response was lost and the session has since
-      // expired. Open another session with a new idempotency key.
-      return this.#open(key);
-    }
-  }
-
   /**
    * Acquires all locks in `session`. Multiple locks are first requested atomically. If they are not
    * all free, this waits for one lock at a time.
    */
   async #acquireIn(session: Session): Promise<void> {
-    await abortable(this.#context.liveness.add(session.id), this.#signals(session));
     if (this.#names.length !== 1) {
       try {
         return await this.#requestAll(session);
@@ -219,87 +167,71 @@ export class Acquisition {
       const timer = debug.enabled
         ? setTimeout(() => this.#logHolders(name), LONG_WAIT_MS)
         : undefined;
-      await this.#acquireOne(session, name).finally(() => clearTimeout(timer));
+      try {
+        await this.#acquireOne(session, name);
+      } finally {
+        clearTimeout(timer);
+      }
     }
   }
 
   async #requestAll(session: Session): Promise<void> {
-    const { mode, maxHoldMs } = this.#options;
-    const locks = this.#names.map((lock) => ({ lock, mode }));
-    const startedAt = bootTime();
-    const { body, sentAt } = await session.call<MultiGrant>({
-      method: "POST",
-      path: "/v1/acquire",
-      body: () => ({ session: session.id, locks, max_hold_ms: maxHoldMs }),
-      deadline: this.#deadline,
-      signals: this.#signals(session),
-    });
+    const locks = this.#names.map((lock) => ({ lock, mode: this.#options.mode }));
+    const call = this.#call(session, "/v1/acquire", { locks });
+    const { body, sentAt } = await session.open<MultiGrant>(call);
     for (const lease of body.leases) session.add(lease.lock, lease);
-    // The response omits the hold time if the session already held the leases, which happens when
-    // an attempt with a different idempotency key was granted. In that case, count `maxHoldMs` from
-    // before the first attempt.
     if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
-    else if (maxHoldMs !== undefined) session.limitHold(startedAt, maxHoldMs);
   }
 
   async #acquireOne(session: Session, name: string): Promise<void> {
-    let response = await this.#waitFor(session, name);
+    const { mode, value } = this.#options;
+    const path = `${lockPath(name)}/acquire`;
+    const waitMs = Math.ceil(Math.min(this.#leftMs, WAIT_MS_MAX));
+    const call = this.#call(session, path, { mode, value, wait_ms: waitMs });
+    call.waitMs = waitMs;
+    let response = await (session.isOpen ? session.call<Grant>(call) : session.open<Grant>(call));
+    if (response.status === 202) {
+      const poll = (granted: AbortSignal) => this.#poll(session, call, granted);
+      response = await session.waitFor(name, poll).finally(keepAlive());
+    }
+
     // The client counts the maximum hold time from when it sent the request, so time spent in the
-    // queue would shorten the lease. If that would cost more than 1% of the hold time, request the
-    // lock again: the cluster responds immediately with the time that remains.
+    // queue would shorten the lease. If that would cost more than 1% of the hold time, send the
+    // request again: the cluster responds immediately with the time that remains.
     if (bootTime() - response.sentAt > (response.body.hold_ends_in_ms ?? Infinity) / 100) {
-      response = await this.#request(session, name, 0);
+      const again = { ...call, waitMs: 0, isQueued: false, signals: this.#signals(session) };
+      response = await session.call<Grant>(again);
     }
     const { body, sentAt } = response;
     session.add(name, body);
     if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
   }
 
-  /** Waits in the lock's queue, or polls the lock while no file descriptor is available. */
-  async #waitFor(session: Session, name: string): Promise<Response<Grant>> {
-    const { cluster } = this.#context;
-    for (let isFirst = true; ; isFirst = false) {
-      // Try without waiting first. In a reused session, this detects a session that ended while it
-      // was idle, which a waiting request could not distinguish from a cancellation by an operator.
-      // When many requests are waiting, it lets a free lock be acquired without a spare descriptor.
-      if (session.mayHaveEndedWhileIdle || cluster.waits >= TRY_FIRST_THRESHOLD || !isFirst) {
-        try {
-          return await this.#request(session, name, 0);
-        } catch (error) {
-          if (!isNotFree(error) || this.#leftMs === 0) throw error;
-        }
+  /** Resends a request that has joined the queue of a lock, until it has a result. */
+  #poll(session: Session, call: Call, granted: AbortSignal): Promise<Response<Grant>> {
+    const signals = [...this.#signals(session), granted];
+    Object.assign(call, { signals, isQueued: true });
+    return withDescriptor(this.#endsAt, signals, async () => {
+      for (;;) {
+        const nextAt = performance.now() + POLL_INTERVAL_MS;
+        const response = await session.call<Grant>(call);
+        if (response.status !== 202) return response;
+        await sleep(nextAt - performance.now(), signals);
       }
-      if (cluster.waits < TRY_FIRST_THRESHOLD || reserveDescriptor()) {
-        return this.#request(session, name, WAIT_MS_MAX);
-      }
-      const allowExit = keepAlive();
-      const delayMs = Math.min(this.#leftMs, 1_000 + POLL_INTERVAL_MS * pollingCalls);
-      pollingCalls++;
-      await sleep(delayMs, this.#signals(session)).finally(() => {
-        pollingCalls--;
-        allowExit();
-      });
-    }
+    });
   }
 
-  #request(session: Session, name: string, waitMsMax: number): Promise<Response<Grant>> {
-    const { mode, value, maxHoldMs } = this.#options;
-    const settings = { session: session.id, mode, value, max_hold_ms: maxHoldMs };
-    const waitMs = (): number => Math.ceil(Math.min(this.#leftMs, waitMsMax));
-    const call: Call = {
-      method: "POST",
-      path: `${lockPath(name)}/acquire`,
-      body: () => ({ ...settings, wait_ms: waitMs() }),
-      waitMs: waitMs(),
-      deadline: this.#deadline,
-      signals: this.#signals(session),
-    };
-    if (!call.waitMs) return session.call<Grant>(call);
-    return session.waitFor(name, mode ?? "exclusive", call);
+  /** Builds an acquire request, which opens the session unless that is open. */
+  #call(session: Session, path: string, fields: object): Call {
+    const open = session.isOpen ? undefined : this.#settings;
+    const body = { session: session.id, open, max_hold_ms: this.#options.maxHoldMs, ...fields };
+    const signals = this.#signals(session);
+    return { method: "POST", path, body, deadline: this.#deadline, signals };
   }
 
   #signals(session: Session): Signals {
-    return [this.#options.signal, this.#context.cluster.closed, session.signal];
+    const ended = session.isOpen ? session.signal : undefined;
+    return [this.#options.signal, this.#context.cluster.closed, ended];
   }
 
   /** Logs the holders of a lock, to help diagnose deadlocks between applications. */
@@ -314,18 +246,15 @@ export class Acquisition {
 function limitHold(session: Session, sentAt: number, ms: number): void {
   // If the hold time has already elapsed, fail with an error that is not retried. Treating this as
   // a lost lock would make the acquisition start over indefinitely.
-  if (!session.signal.aborted && localDeadline(sentAt, ms) <= bootTime()) {
+  if (!session.hasEnded && localDeadline(sentAt, ms) <= bootTime()) {
     throw new LockringError("maxHoldMs elapsed before the lock could be used; increase maxHoldMs");
   }
   session.limitHold(sentAt, ms);
 }
 
-/**
- * Throws if an operator cancelled the wait by terminating its session. This does not apply to a
- * reused session, which may have been terminated while it was idle.
- */
-function throwIfCancelled({ cause, mayHaveEndedWhileIdle, label }: Session): void {
-  if (cause !== "ended_by_operator" || mayHaveEndedWhileIdle) return;
+/** Throws if an operator cancelled the wait by terminating its session. */
+function throwIfCancelled({ cause, label }: Session): void {
+  if (cause !== "ended_by_operator") return;
   const detail = `an operator terminated the session that was waiting for ${label}`;
   throw new RefusedError(410, { code: "session_gone", cause, detail });
 }
@@ -337,7 +266,7 @@ function isNotFree(error: unknown): error is RefusedError {
 
 /** Converts expected rejections to a `LockLostError` or a `LockTimeoutError`. */
 function toPublicError(cause: unknown, session: Session): unknown {
-  if (isRefused(cause, "session_gone", "lease_ended")) {
+  if (isRefused(cause, "session_gone", "lease_ended", "stale_request")) {
     return new LockLostError(cause.message, { cause });
   }
   if (!isNotFree(cause)) return cause;

@@ -2,7 +2,7 @@
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { resolve } from "node:path";
-import { createSecureContext, type SecureContext } from "node:tls";
+import { createSecureContext, type SecureContext, type SecureContextOptions } from "node:tls";
 
 import type { ClientOptions } from "./options.js";
 import { readSecret } from "./secrets.js";
@@ -17,8 +17,13 @@ export function certificateSource(options: ClientOptions): Certificates | undefi
   if (certFile && keyFile) return followFiles(ca, resolve(certFile), resolve(keyFile));
   if (!ca && !cert && !key) return undefined;
 
-  const fixed = createSecureContext({ ca, cert, key });
+  const fixed = createContext({ ca, cert, key });
   return () => fixed;
+}
+
+/** Creates a context in which an intermediate certificate can be the only CA. */
+function createContext(options: SecureContextOptions): SecureContext {
+  return createSecureContext({ ...options, allowPartialTrustChain: true });
 }
 
 function followFiles(ca: ClientOptions["ca"], certFile: string, keyFile: string): Certificates {
@@ -33,7 +38,7 @@ function followFiles(ca: ClientOptions["ca"], certFile: string, keyFile: string)
     if (!new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))) {
       throw new TypeError(`${keyFile} does not match the certificate ${certFile}`);
     }
-    last = { cert, key, context: createSecureContext({ ca, cert, key }) };
+    last = { cert, key, context: createContext({ ca, cert, key }) };
   };
 
   load();

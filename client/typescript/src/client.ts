@@ -10,7 +10,6 @@ import { Lock } from "./lock.js";
 import { type Holder, observe, readHolders } from "./observer.js";
 import { checkKeys, checkOptions, checkString, LOCK_OPTIONS } from "./options.js";
 import type { ClientOptions, LockOptions } from "./options.js";
-import { SessionPool } from "./pool.js";
 import { Renewer } from "./renewer.js";
 import { Ring } from "./ring/ring.js";
 import type { Context } from "./session.js";
@@ -51,8 +50,7 @@ export class Client {
     const cluster = new Cluster(urls, token, certificateSource(options), this.#closed.signal, warn);
     const renewer = new Renewer(cluster, warn);
     const liveness = new Liveness(cluster);
-    const pool = new SessionPool(cluster, liveness);
-    this.#context = { cluster, renewer, liveness, pool, sessions: new Set(), warn };
+    this.#context = { cluster, renewer, liveness, sessions: new Set(), warn };
   }
 
   /**
@@ -145,12 +143,12 @@ export class Client {
    * held until their TTL expires.
    */
   async close(): Promise<void> {
-    const { cluster, liveness, pool, sessions } = this.#context;
+    const { cluster, liveness, sessions } = this.#context;
     const reason = new ClientClosedError("the client is closed");
     this.#closed.abort(reason);
 
     const abandoned = Promise.all([...sessions].map((session) => session.onClientClosed(reason)));
-    await cluster.close(abandoned.then(() => pool.drain()));
+    await cluster.close(abandoned.then());
     await liveness.deleteIfUnused();
   }
 

@@ -19,6 +19,13 @@ const TIMER_MS_MAX = 5_000;
 
 /** How far `os.uptime()` is ahead of `performance.now()`. */
 let aheadMs = 0;
+/** The resolution of `os.uptime()`. */
+const UPTIME_STEP_MS = 10;
+/** `performance.now()` and the wall clock when the uptime was last read. */
+let readAt = { monotonic: -Infinity, wall: 0 };
+/** The number of calls that keep the process alive, and the timer that does so. */
+let keepers = 0;
+let keepingTimer: NodeJS.Timeout | undefined;
 
 /**
  * Returns the time in milliseconds on a monotonic clock that keeps running while the host is
@@ -26,13 +33,19 @@ let aheadMs = 0;
  * `os.uptime()`, which does not.
  */
 export function bootTime(): number {
-  if (process.platform === "linux") {
+  const monotonic = performance.now();
+  const wall = Date.now();
+  // Reading the uptime opens a file. A suspend also advances the wall clock, so a reading is valid
+  // while both clocks have hardly moved.
+  const movedMs = Math.max(monotonic - readAt.monotonic, Math.abs(wall - readAt.wall));
+  if (process.platform === "linux" && movedMs > UPTIME_STEP_MS) {
+    readAt = { monotonic, wall };
     // `aheadMs` estimates how far `os.uptime()` is ahead of `performance.now()`. The uptime is
     // rounded down to 10 ms, so a sample can be too low. The true offset never decreases, so the
     // highest sample is the best estimate.
     aheadMs = Math.max(aheadMs, os.uptime() * 1000 - performance.now());
   }
-  return performance.now() + aheadMs;
+  return monotonic + aheadMs;
 }
 
 /**
@@ -74,6 +87,10 @@ export function startTimeout(ms: number, expire: () => void, turns = 4): () => v
  * unrefs its sockets and background timers.
  */
 export function keepAlive(): () => void {
-  const timer = setInterval(() => undefined, 3_600_000);
-  return () => clearInterval(timer);
+  if (keepers++ === 0) keepingTimer = setInterval(() => undefined, 3_600_000);
+  let isKept = true;
+  return () => {
+    if (isKept && --keepers === 0) clearInterval(keepingTimer);
+    isKept = false;
+  };
 }

@@ -4,58 +4,46 @@
  * Any node can serve any request. If a node does not respond, the request is retried on the next
  * node with the same `Idempotency-Key`, so that it takes effect only once.
  *
- * Each attempt of a call needs a permit from a concurrency limiter, unless the call waits for a
- * lock. A burst of calls therefore uses few file descriptors, and leaves the event loop time for
- * renewals. Renewals and event streams bypass both the limiter and the retry loop.
+ * Concurrent writes share batches. A burst of calls therefore uses few file descriptors, and leaves
+ * the event loop time for renewals. Renewals and event streams bypass the batches and the retry
+ * loop.
  */
 
-import { randomBytes } from "node:crypto";
-import fs from "node:fs";
 import { inspect } from "node:util";
 
+import { Batcher, ENTRY_BYTES_MAX } from "./batcher.js";
 import type { Certificates } from "./certificates.js";
 import { keepAlive } from "./clock.js";
 import { Timeout } from "./connector.js";
 import { ClusterChangedError, RefusedError, UnavailableError } from "./errors.js";
-import { Limiter } from "./limiter.js";
 import { ATTEMPT_MS, CANNOT_SERVE, Node, type Request, type RawResponse } from "./node.js";
+import { randomId } from "./random.js";
 import { rejectSecrets } from "./secrets.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "./timers.js";
-import { sleep, type Signals, throwIfAborted } from "./waiting.js";
+import { abortable, sleep, type Signals, throwIfAborted, TIMER_MS_MAX } from "./waiting.js";
 
 /** The default time for which a request is retried. */
 const TIMEOUT_MS = 10_000;
-export const IN_FLIGHT_MAX = 32;
-/**
- * Ending a lease can take two requests: one releases the lock, and one closes the session. With
- * fewer than twice the usual number of permits, these requests would pile up under overload.
- */
-const RELEASES_IN_FLIGHT_MAX = 2 * IN_FLIGHT_MAX;
-/**
- * How long the request limiter stays in LIFO mode after a caller times out or cancels. The release
- * limiter is always FIFO.
- */
-const LIFO_MS = 1_000;
 /** The long-polling limit: after this time, a node responds even if the request is still queued. */
 const WAIT_MS_PER_ATTEMPT = 25_000;
-/**
- * With a single endpoint, the client sends no probes, because a load balancer would pass them to
- * other nodes. Instead, it asks the node to confirm after this time that a request is queued.
- */
+/** A node confirms after at most this time that a request has joined a lock's queue. */
 const CONFIRM_MS = 1_000;
 /** The range of the exponential backoff between failed attempts. */
 const BACKOFF_MS_MIN = 20;
 const BACKOFF_MS_MAX = 1_000;
-/** The delay before resending a request that is still queued for a lock (status 202). */
-const QUEUED_DELAY_MS = 50;
 /** The longest response body from a server other than lockring that is quoted in an error. */
 const EXPLANATION_BYTES_MAX = 200;
 
 export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "signals"> {
-  /** Builds the request body. Called again if the request needs a new idempotency key. */
-  body?: () => object;
+  body?: object;
   /** Whether to send an `Idempotency-Key`, so that retries take effect only once. */
   once?: boolean;
+  /** The idempotency key, which the first use of this object generates. */
+  key?: string;
+  /** Whether the request has joined the queue of a lock, and now waits there for its grant. */
+  isQueued?: boolean;
+  /** The number of attempts that were sent and may have taken effect. `call` counts them. */
+  doubts?: number;
   /** How long to retry the request, in addition to `waitMs`. Default: `TIMEOUT_MS`. */
   timeoutMs?: number;
   /** When to stop retrying. Overrides the deadline that `waitMs` and `timeoutMs` would give. */
@@ -63,15 +51,23 @@ export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "sign
   /** Whether the process can exit before the response has arrived. */
   background?: boolean;
   /**
-   * Whether the request releases a lock or closes a session. Such requests have a separate limiter,
-   * and continue while the client is closing.
+   * Whether the request releases a lock or closes a session. Such requests go first, and continue
+   * while the client is closing.
    */
   isRelease?: boolean;
-  /**
-   * Called with the error of each failed attempt, unless the attempt was rate limited. Called
-   * without an error after status 202, which means that the request is still queued.
-   */
-  onFailure?: (error?: unknown) => void;
+}
+
+/** One attempt of a call. It has a node once it is about to be sent. */
+interface Attempt {
+  readonly call: Call;
+  readonly content?: string;
+  node?: Node;
+}
+
+interface BatchEntry {
+  readonly attempt: Attempt;
+  resolve(response: Response<unknown>): void;
+  reject(error: unknown): void;
 }
 
 export interface Response<Body> {
@@ -91,7 +87,7 @@ class ForeignClusterError extends Error {}
 export class Deadline {
   readonly #cluster: Cluster;
   readonly #waitMs: number;
-  #endsAt: number;
+  readonly #endsAt: number;
 
   constructor(cluster: Cluster, waitMs: number, timeoutMs = TIMEOUT_MS) {
     this.#cluster = cluster;
@@ -105,29 +101,20 @@ export class Deadline {
     const waitMs = this.#waitMs === Infinity && !this.#cluster.id ? 0 : this.#waitMs;
     return this.#endsAt + waitMs - performance.now();
   }
-
-  postpone(ms: number): void {
-    this.#endsAt += ms;
-  }
 }
 
 export class Cluster {
   readonly nodes: Node[];
   /** The node that receives the next request. This is the Raft leader, if the leader is known. */
   preferred: Node;
-  /** The number of calls that are waiting in a lock's queue. Each call occupies a connection. */
-  waits = 0;
   readonly #token: () => string | undefined;
-  readonly #requestLimiter = new Limiter(IN_FLIGHT_MAX, LIFO_MS);
-  readonly #releaseLimiter = new Limiter(RELEASES_IN_FLIGHT_MAX);
+  readonly #batcher = new Batcher<BatchEntry>((entries) => this.#sendBatch(entries));
   /** The release calls in progress, which `close` waits for. */
   readonly #releases = new Set<Promise<unknown>>();
   /** Aborts the release calls when `close` times out. */
   #releasesAbandoned = new AbortController();
   /** Whether a release has failed while the client was closing. */
   #hasFailedToClose = false;
-  /** The highest revision seen in a response. The revision increases with each write. */
-  #revision = 0;
   /** The ID of the first cluster that responded, and the highest generation it has reported. */
   #identity?: { id: string; generation: number };
   /** The `performance.now()` time at which the cluster last served a request. */
@@ -165,29 +152,28 @@ export class Cluster {
     return this.#identity?.id ?? "";
   }
 
-  /** Sends a request, and retries it until there is a final response or the deadline passes. */
+  /**
+   * Sends a request, and retries it until the deadline passes or there is a final response, which
+   * includes status 202. Sending the same object again keeps its position in a lock's queue.
+   */
   async call<Body>(call: Call): Promise<Response<Body>> {
     const signals = [
       ...(call.signals ?? []),
       call.isRelease ? this.#releasesAbandoned.signal : this.closed,
     ];
     const allowExit = call.background ? undefined : keepAlive();
-    if (call.waitMs) this.waits++;
-    const limiter = this.#limiterFor(call);
-    const response = this.#retry<Body>(call, signals, limiter);
+    const response = this.#retry<Body>(call, signals);
     if (call.isRelease) this.#releases.add(response);
 
     try {
       return await response;
     } catch (error) {
-      if (!(error instanceof RefusedError)) limiter?.recordAbandoned();
       // A release that finds its session or lease already ended leaves no lock held.
       const hasAlreadyEnded = isRefused(error, "session_gone", "fence_stale");
       if (call.isRelease && this.closed.aborted && !hasAlreadyEnded) this.#hasFailedToClose = true;
       throw error;
     } finally {
       this.#releases.delete(response);
-      if (call.waitMs) this.waits--;
       allowExit?.();
     }
   }
@@ -224,64 +210,40 @@ export class Cluster {
     }
   }
 
-  #limiterFor({ waitMs, isRelease }: Call): Limiter | undefined {
-    if (waitMs) return undefined;
-    return isRelease ? this.#releaseLimiter : this.#requestLimiter;
-  }
-
-  async #retry<Body>(call: Call, signals: Signals, limiter?: Limiter): Promise<Response<Body>> {
-    const { waitMs = 0 } = call;
-    const isProbed = waitMs > 0 && this.nodes.length > 1;
-    let needsConfirmation = waitMs > 0 && !isProbed;
-    const deadline = call.deadline ?? new Deadline(this, waitMs, call.timeoutMs);
-    let request: Request | undefined;
+  async #retry<Body>(call: Call, signals: Signals): Promise<Response<Body>> {
+    const deadline = call.deadline ?? new Deadline(this, call.waitMs ?? 0, call.timeoutMs);
+    const content = call.body && JSON.stringify(call.body);
+    if (call.once) call.key ??= randomId();
+    call.doubts ??= 0;
     const warnsAt = performance.now() + TIMEOUT_MS;
     // The last failure of each node.
     const failures = new Map<Node, Error>();
     const mayBeOurs = (node: Node): boolean => !(failures.get(node) instanceof ForeignClusterError);
 
-    for (let backoffMs = BACKOFF_MS_MIN; ;) {
-      const hasPermit = limiter && (await this.#acquirePermit(limiter, deadline, signals));
-      // There is always such a node, because the loop throws once all nodes are foreign.
-      const node = [this.preferred, ...this.nodes].find(mayBeOurs)!;
-      const leftMs = limiter && !hasPermit ? 0 : deadline.leftMs;
-      let delayMs = QUEUED_DELAY_MS;
+    for (let backoffMs = BACKOFF_MS_MIN; ; backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)) {
+      throwIfAborted(signals);
+      const attempt: Attempt = { call, content };
+      const { leftMs } = deadline;
       try {
         if (leftMs <= 0) throw new Timeout("timed out waiting for a response");
-        request ??= this.#buildRequest(call, signals);
-        const windowMs = needsConfirmation ? CONFIRM_MS : WAIT_MS_PER_ATTEMPT;
-        const timeoutMs = Math.min(ATTEMPT_MS + Math.min(waitMs, windowMs), leftMs);
-        const headers = { ...request.headers };
-        if (needsConfirmation) headers.prefer += `, wait=${CONFIRM_MS / 1000}`;
-        const response = await this.attempt<Body>(
-          node,
-          { ...request, headers, isProbed },
-          timeoutMs,
-        );
+        const response = await this.#attemptAnywhere(attempt, signals, leftMs);
         throwIfAborted(signals);
-        // Status 202 means that the request is still queued. Resending it unchanged keeps its
-        // position in the lock's queue.
-        if (response.status !== 202) return response;
-        needsConfirmation = false;
-        call.onFailure?.();
+        return response as Response<Body>;
       } catch (error) {
-        if (!isRateLimited(error)) call.onFailure?.(error);
+        if (error instanceof RefusedError && error.problem.certainty === "no_effect") call.doubts--;
         throwIfAborted(signals);
-        if (error instanceof RefusedError) {
-          // After `stale_request`, retry with a new idempotency key. This is safe even if an
-          // earlier attempt took effect, because the request's session is never reused.
-          //
-          // After status 429, keep the idempotency key. A gateway may have sent a second copy of
-          // the request, and the cluster must recognize that copy as a duplicate if it arrives.
-          if (error.code === "stale_request") request = undefined;
-          else if (error.status !== 429 && !CANNOT_SERVE.includes(error.status)) throw error;
+        // After status 429, keep the idempotency key. A gateway may have sent a second copy of the
+        // request, and the cluster must recognize that copy as a duplicate if it arrives.
+        if (error instanceof RefusedError && error.status !== 429) {
+          if (!CANNOT_SERVE.includes(error.status)) throw error;
         }
 
+        const node = attempt.node ?? this.preferred;
         // Do not overwrite a node's earlier error with a timeout. A timeout is less informative,
         // and the last attempt often times out only because the deadline is so close.
         if (!(error instanceof Timeout && failures.has(node))) failures.set(node, error as Error);
         // If the deadline passed before the attempt was sent, the node is not at fault.
-        if (leftMs > 0) this.avoid(node);
+        if (attempt.node) this.avoid(node);
         if (!this.nodes.some(mayBeOurs)) {
           throw new ClusterChangedError(
             "all nodes belong to a different cluster from the one this client has been " +
@@ -292,13 +254,99 @@ export class Cluster {
         if (backoffMs >= deadline.leftMs) throw unavailable(failures);
         if (backoffMs === BACKOFF_MS_MAX && performance.now() > warnsAt)
           this.#warnOfOutage(failures);
-        delayMs = backoffMs * (0.5 + Math.random() / 2);
-        backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX);
-      } finally {
-        if (hasPermit) limiter.release();
       }
 
-      await sleep(delayMs, signals);
+      await sleep(backoffMs * (0.5 + Math.random() / 2), signals);
+    }
+  }
+
+  /** Makes one attempt on the preferred node, either directly or in a batch. */
+  async #attemptAnywhere(
+    attempt: Attempt,
+    signals: Signals,
+    leftMs: number,
+  ): Promise<Response<unknown>> {
+    const { call, content } = attempt;
+    const { method, path, key, isQueued, waitMs = 0 } = call;
+    const isSmall = path.length + Buffer.byteLength(content ?? "") <= ENTRY_BYTES_MAX;
+    const isWrite = method !== "GET" && !path.startsWith("/v1/rings/");
+    const isBatchable = isSmall && isWrite && !isQueued;
+    const batcher = this.#batcher;
+    if (isBatchable && batcher.isBusy) return await this.#attemptInBatch(attempt, signals, leftMs);
+
+    const headers: Request["headers"] = key ? { "idempotency-key": key } : {};
+    if (path.endsWith("/acquire")) {
+      headers.prefer = isQueued ? "respond-async" : `respond-async, wait=${CONFIRM_MS / 1000}`;
+    }
+    const request: Request = {
+      method,
+      path,
+      content,
+      headers,
+      signals,
+      waitMs: isQueued ? waitMs : 0,
+      // A single endpoint may be a load balancer, which would pass the probes to other nodes.
+      isProbed: isQueued && this.nodes.length > 1,
+      isLimited: !isBatchable && !isQueued,
+      onSent: () => call.doubts!++,
+    };
+    const windowMs = Math.min(waitMs, isQueued ? WAIT_MS_PER_ATTEMPT : CONFIRM_MS);
+    attempt.node = this.preferred;
+    if (isBatchable) batcher.unbatched++;
+    try {
+      return await this.attempt(attempt.node, request, Math.min(ATTEMPT_MS + windowMs, leftMs));
+    } finally {
+      if (isBatchable) batcher.unbatched--;
+    }
+  }
+
+  async #attemptInBatch(
+    attempt: Attempt,
+    signals: Signals,
+    leftMs: number,
+  ): Promise<Response<unknown>> {
+    let entry!: BatchEntry;
+    const response = new Promise<Response<unknown>>((resolve, reject) => {
+      entry = { attempt, resolve, reject };
+    });
+    const expire = (): void => entry.reject(new Timeout("timed out waiting for a response"));
+    // Node.js keeps a list for each duration, so round the duration up.
+    const timer = leftMs < TIMER_MS_MAX / 2 && setTimeout(expire, Math.ceil(leftMs / 50) * 50);
+    this.#batcher.add(entry, attempt.call.isRelease);
+    try {
+      return await abortable(response, signals);
+    } finally {
+      if (timer) clearTimeout(timer);
+      this.#batcher.remove(entry);
+    }
+  }
+
+  async #sendBatch(entries: BatchEntry[]): Promise<void> {
+    const node = this.preferred;
+    const requests = entries.map(({ attempt }) => {
+      const { method, path, key } = attempt.call;
+      attempt.node = node;
+      attempt.call.doubts!++;
+      const head = JSON.stringify({ method, path, idempotency_key: key });
+      return attempt.content ? `${head.slice(0, -1)},"body":${attempt.content}}` : head;
+    });
+    const content = `{"requests":[${requests.join()}]}`;
+
+    try {
+      const request = { method: "POST", path: "/v1/batch", content } as const;
+      type Batch = { responses: { status: number; body: never }[] };
+      const batch = await this.attempt<Batch>(node, request, ATTEMPT_MS);
+      const { sentAt } = batch;
+      entries.forEach((entry, nth) => {
+        const { status, body } = batch.body.responses[nth];
+        if (status < 500 && status !== 429) this.#lastServedAt = performance.now();
+        if (CANNOT_SERVE.includes(status)) node.closeIdle();
+        if (status >= 400) entry.reject(new RefusedError(status, body));
+        else entry.resolve({ status, body, sentAt });
+      });
+    } catch (error) {
+      this.avoid(node);
+      for (const entry of entries) entry.reject(error);
     }
   }
 
@@ -310,20 +358,7 @@ export class Cluster {
   }
 
   /**
-   * Waits for a limiter permit, and returns `false` if the deadline passes first. Time spent in the
-   * limiter's queue does not count toward the deadline as long as the cluster is serving other
-   * requests, so that a burst of calls is not reported as an outage.
-   */
-  async #acquirePermit(limiter: Limiter, deadline: Deadline, signals: Signals): Promise<boolean> {
-    const startedAt = performance.now();
-    const servedMs = (): number => Math.max(0, this.#lastServedAt - startedAt);
-    const hasPermit = await limiter.acquire(signals, () => deadline.leftMs + servedMs());
-    deadline.postpone(servedMs());
-    return hasPermit;
-  }
-
-  /**
-   * Sends one attempt, and records the revision and the Raft leader that the response reports.
+   * Sends one attempt, and records the Raft leader that the response reports.
    * Throws a `RefusedError` if the status is 400 or higher.
    */
   async attempt<Body>(node: Node, request: Request, timeoutMs: number): Promise<Response<Body>> {
@@ -335,14 +370,14 @@ export class Cluster {
       throw new Error(`the response (status ${status}) is not valid JSON`);
     }
 
-    this.#revision = Math.max(this.#revision, Number(headers["lockring-revision"] ?? 0));
     // Follow the leader only if it is a configured endpoint. Requests carry the access token, which
     // must not be sent to any other address.
     const leader = this.nodes.find(({ url }) => url === headers["lockring-leader"]);
     // Without a known leader, prefer the node that responded, except after a renewal. A renewal
     // response can arrive very late, in which case its node is a poor choice.
     this.preferred = leader ?? (request.isRenewal ? this.preferred : node);
-    if (status < 500 && status !== 429) this.#lastServedAt = performance.now();
+    const isServed = status < 500 && status !== 429 && request.path !== "/v1/batch";
+    if (isServed) this.#lastServedAt = performance.now();
 
     if (status >= 400) throw new RefusedError(status, body);
     return { status, body, sentAt };
@@ -377,18 +412,6 @@ export class Cluster {
     this.preferred = this.nodes[(this.nodes.indexOf(node) + 1) % this.nodes.length];
   }
 
-  #buildRequest({ method, path, waitMs, once, body }: Call, signals: Signals): Request {
-    const headers: Request["headers"] = {};
-    if (path.endsWith("/acquire")) headers.prefer = "respond-async";
-    if (once) {
-      headers["idempotency-key"] = randomKey();
-      // If the cluster may already have discarded the idempotency key, this header makes it reject
-      // a retry instead of executing the request a second time.
-      if (this.#revision > 0) headers["lockring-seen"] = this.#revision;
-    }
-    return { method, path, waitMs, signals, headers, content: body && JSON.stringify(body()) };
-  }
-
   /**
    * Checks the `Lockring-Cluster` header, which contains the cluster's ID and its generation. The
    * generation increases when the cluster is recovered or restored.
@@ -413,27 +436,6 @@ export class Cluster {
   }
 }
 
-/**
- * Generates an idempotency key from the kernel's random number generator.
- *
- * The generator in `node:crypto` keeps its state in process memory. Two processes started from the
- * same memory snapshot would therefore generate the same keys, and both would get the same lease.
- */
-function randomKey(): string {
-  const bytes = randomBytes(16);
-  let descriptor;
-  try {
-    descriptor = fs.openSync("/dev/urandom", "r");
-    fs.readSync(descriptor, bytes);
-  } catch {
-    // `/dev/urandom` does not exist, or the process is out of file descriptors. Fall back to the
-    // bytes from `randomBytes`.
-  }
-
-  if (descriptor !== undefined) fs.closeSync(descriptor);
-  return bytes.toString("hex");
-}
-
 /** Whether a response is not from lockring, and its body is short enough to quote in an error. */
 function hasQuotableBody(headers: RawResponse["headers"]): boolean {
   return !headers["lockring-cluster"] && Number(headers["content-length"]) <= EXPLANATION_BYTES_MAX;
@@ -454,15 +456,6 @@ function unavailable(failures: Map<Node, Error>): UnavailableError {
   const [cause] = failures.values();
   const message = `the cluster is unavailable: ${texts.join("; ")}`;
   return new UnavailableError(message, { cause });
-}
-
-/**
- * Whether the cluster rejected an attempt because of the rate limit. Such an attempt had no effect,
- * and is not reported to `onFailure`. That callback would discard sessions, and opening new
- * sessions would only add requests that count toward the rate limit.
- */
-function isRateLimited(error: unknown): boolean {
-  return isRefused(error, "limit") && error.problem.limit === "requests_per_second";
 }
 
 export const lockPath = (name: string): string => `/v1/locks/${encodeURIComponent(name)}`;

@@ -16,7 +16,7 @@ import tls from "node:tls";
 
 import type { Certificates } from "./certificates.js";
 import { startTimeout } from "./clock.js";
-import { sleep } from "./waiting.js";
+import { abortable, type Signals, sleep } from "./waiting.js";
 
 /**
  * The delay before a fallback, which is used in two cases. If a DNS lookup takes this long, the
@@ -87,7 +87,7 @@ export class Connector {
   }
 
   /** Returns a connection that is ready for a request. */
-  async connect(): Promise<net.Socket> {
+  async connect(signals: Signals = []): Promise<net.Socket> {
     this.lookUp();
     // With addresses from an earlier lookup, wait only briefly and ignore a failed lookup. Without
     // any, wait for the lookup to finish, and throw its error if it fails.
@@ -99,7 +99,14 @@ export class Connector {
     const expire = (): void => void secure.destroy(new Timeout("TLS handshake timed out"));
     const handshake = once(secure, "secureConnect");
     const cancelTimeout = startTimeout(HANDSHAKE_TIMEOUT_MS, expire);
-    await handshake.catch(throwWithAdvice).finally(cancelTimeout);
+    try {
+      await abortable(handshake.catch(throwWithAdvice), signals);
+    } catch (error) {
+      secure.destroy();
+      throw error;
+    } finally {
+      cancelTimeout();
+    }
     return secure;
   }
 

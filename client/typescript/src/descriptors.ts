@@ -9,9 +9,12 @@
 import { readdirSync, readFileSync } from "node:fs";
 
 import { performance } from "./timers.js";
+import { sleep, type Signals, TIMER_MS_MAX } from "./waiting.js";
 
 /** How long the number of free descriptors is cached. */
 const CACHE_MS = 100;
+/** This many requests can wait without a look at `/proc`. */
+const UNCHECKED_MAX = 16;
 
 /** The number of descriptors that waiting requests could still use at `readAt`. */
 let free = 0;
@@ -19,8 +22,39 @@ let free = 0;
 let reserved = 0;
 let readAt = -Infinity;
 
+/** The number of requests in this thread that use a descriptor to wait. */
+let users = 0;
+/** Settles when the latest caller has a descriptor or has left. */
+let latest = Promise.resolve();
+
+/**
+ * Runs `wait` once a descriptor is available for it, or at the `performance.now()` time `until`.
+ * The oldest caller goes first, because it is likely to get its lock first.
+ */
+export async function withDescriptor<T>(
+  until: number,
+  signals: Signals,
+  wait: () => Promise<T>,
+): Promise<T> {
+  const earlier = latest;
+  let leave!: () => void;
+  latest = new Promise<void>((resolve) => (leave = resolve)).then(() => earlier);
+  const leftMs = (): number => Math.min(until - performance.now(), TIMER_MS_MAX);
+  try {
+    await sleep(leftMs(), signals, earlier);
+    while (users >= UNCHECKED_MAX && leftMs() > 0 && !reserveDescriptor()) {
+      await sleep(CACHE_MS, signals);
+    }
+  } finally {
+    leave();
+  }
+
+  users++;
+  return wait().finally(() => users--);
+}
+
 /** Reserves a descriptor for a waiting request. Returns `false` if none is available. */
-export function reserveDescriptor(): boolean {
+function reserveDescriptor(): boolean {
   if (performance.now() > readAt + CACHE_MS) {
     // Subtract the latest reservations, because their connections may not be open yet.
     free = readFree() - reserved;

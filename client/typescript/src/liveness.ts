@@ -14,9 +14,11 @@ import { spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import fs from "node:fs";
+import { basename } from "node:path";
 
+import { ENTRIES_MAX } from "./batcher.js";
 import { keepAlive } from "./clock.js";
-import { type Cluster, isRefused, IN_FLIGHT_MAX } from "./cluster.js";
+import { type Cluster, isRefused } from "./cluster.js";
 import { isWriterAlive, processLine } from "./process.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 import { sleep } from "./waiting.js";
@@ -31,6 +33,8 @@ const REPORT_MS_MAX = 1_000;
 /** The length of a session ID in hex. Each line of the file contains an ID and a newline. */
 const ID_BYTES = 32;
 const READ_BYTES_MAX = 16 << 20;
+/** The lines that identify a file and its process are shorter than this. */
+const HEAD_BYTES_MAX = 256;
 
 /** The liveness files that this thread has open. */
 const files = new Set<LivenessFile>();
@@ -46,6 +50,7 @@ export class Liveness {
   readonly #sessions = new Set<string>();
   #file?: Promise<LivenessFile | undefined>;
   #deathsReported?: Promise<void>;
+  #hasReportedDeaths = false;
   #timer?: NodeJS.Timeout;
 
   constructor(cluster: Cluster) {
@@ -53,20 +58,26 @@ export class Liveness {
   }
 
   /**
-   * Adds a session to the liveness file. Never rejects.
-   *
-   * The first call also ends the sessions of dead processes, so that an application that restarts
-   * after a crash can acquire the locks that it held before.
+   * Ends the sessions of dead processes on the first call, so that an application that restarts
+   * after a crash can acquire the locks that it held before. Returns a promise until that is done.
    */
+  reportDeaths(): Promise<void> | undefined {
+    if (this.#hasReportedDeaths) return undefined;
+    const allowExit = this.#deathsReported ? undefined : keepAlive();
+    return (this.#deathsReported ??= sleep(REPORT_MS_MAX, [], reportDeaths(this.#cluster)).then(
+      () => {
+        this.#hasReportedDeaths = true;
+        allowExit?.();
+      },
+    ));
+  }
+
+  /** Adds a session to the liveness file. Never rejects. */
   async add(session: string): Promise<void> {
-    if (this.#sessions.has(session)) return;
     this.#sessions.add(session);
     clearTimeout(this.#timer);
-    const cluster = this.#cluster;
-    this.#deathsReported ??= sleep(REPORT_MS_MAX, [], reportDeaths(cluster)).finally(keepAlive());
-    this.#file ??= LivenessFile.create(cluster.id).catch(() => undefined);
+    this.#file ??= LivenessFile.create(this.#cluster.id).catch(() => undefined);
     (await this.#file)?.add(session);
-    await this.#deathsReported;
   }
 
   /** Removes a session that has ended. */
@@ -149,10 +160,17 @@ class LivenessFile {
 async function reportDeaths(cluster: Cluster): Promise<void> {
   const parent = directory();
   for (const name of fs.readdirSync(parent)) {
-    if (!name.startsWith(`${cluster.id}-`) || name.endsWith(".new")) continue;
+    if (name.endsWith(".new")) continue;
     // After an error, the file is left in place for a reaper or the next client to retry.
     await reportIfDead(cluster, `${parent}/${name}`).catch(() => undefined);
   }
+}
+
+/** Returns the cluster ID, which every response of a node reveals. */
+async function idOf(cluster: Cluster): Promise<string> {
+  const path = `/v1/sessions/${"0".repeat(ID_BYTES)}`;
+  if (!cluster.id) await cluster.call({ method: "GET", path, background: true }).catch(() => {});
+  return cluster.id;
 }
 
 async function reportIfDead(cluster: Cluster, path: string): Promise<void> {
@@ -174,12 +192,12 @@ async function reportIfDead(cluster: Cluster, path: string): Promise<void> {
     // a copy. Check this first, because running `flock` takes milliseconds.
     const expectedLine = firstLine(descriptor);
     if (read(descriptor, expectedLine.length) !== expectedLine) return;
-    if (!(await flock(descriptor))) return;
-    const text = read(descriptor, READ_BYTES_MAX);
-    if (isWriterAlive(text)) return;
-    const lines = text.split("\n");
+    if (isWriterAlive(read(descriptor, HEAD_BYTES_MAX)) || !(await flock(descriptor))) return;
+    const lines = read(descriptor, READ_BYTES_MAX).split("\n");
     const sessions = lines.filter((line) => /^[0-9a-f]{32}$/.test(line));
-    while (sessions.length > 0) await Promise.all(sessions.splice(-IN_FLIGHT_MAX).map(report));
+    // Learning the cluster ID costs a round trip, so ask only if a dead process had sessions.
+    if (sessions.length > 0 && !basename(path).startsWith(`${await idOf(cluster)}-`)) return;
+    while (sessions.length > 0) await Promise.all(sessions.splice(-ENTRIES_MAX).map(report));
     fs.rmSync(path, { force: true });
   } finally {
     fs.closeSync(descriptor);

@@ -22,8 +22,9 @@ export const ATTEMPT_MS = 3_000;
 export const CANNOT_SERVE = [502, 503, 504];
 /** Idle connections are closed after this time, because a firewall may have dropped them. */
 const IDLE_MS_MAX = 30_000;
-/** One connection for each permit of the request limiter (32) and the release limiter (64). */
 const IDLE_CONNECTIONS_MAX = 96;
+/** The number of connections for requests that can neither wait nor be batched, such as reads. */
+const LIMITED_CONNECTIONS_MAX = 32;
 const PROBE_INTERVAL_MS = 1_000;
 /** The descriptors needed for a DNS lookup and concurrent connection attempts to its addresses. */
 const DESCRIPTORS_TO_CONNECT = 4;
@@ -42,6 +43,10 @@ export interface Request {
   isProbed?: boolean;
   /** Whether to use the connection pool that is dedicated to renewals. */
   isRenewal?: boolean;
+  /** Whether to wait for one of `LIMITED_CONNECTIONS_MAX` connections. */
+  isLimited?: boolean;
+  /** Called when the request has a connection. */
+  onSent?: () => void;
   /** Called with the response's status and headers. If this callback throws, the request fails. */
   onHead?: (status: number, headers: http.IncomingHttpHeaders) => void;
   /**
@@ -60,6 +65,9 @@ export interface RawResponse {
   sentAt: number;
 }
 
+/** `signals` abort the TLS handshake, which destroying the request does not. */
+type Options = http.ClientRequestArgs & { signals?: Signals };
+
 export class Node {
   readonly url: string;
   readonly connector: Connector;
@@ -68,6 +76,7 @@ export class Node {
   /** The endpoint's path, which is prepended to the path of each request. Usually empty. */
   readonly #prefix: string;
   readonly #requests: Pool;
+  readonly #limited: Pool;
   readonly renewals: Pool;
   /** For each request that is waiting for a lock, a callback that fails the request. */
   readonly #waiting = new Set<(error: unknown) => void>();
@@ -90,6 +99,7 @@ export class Node {
     this.url = url.origin + this.#prefix;
     this.connector = new Connector(url, certificates);
     this.#requests = new Pool(url.protocol, this.connector);
+    this.#limited = new Pool(url.protocol, this.connector, LIMITED_CONNECTIONS_MAX);
     this.renewals = new Pool(url.protocol, this.connector);
   }
 
@@ -111,12 +121,15 @@ export class Node {
     const { method, content, waitMs, onPart, signals = [] } = request;
     throwIfAborted(signals);
 
-    const agent = request.isRenewal ? this.renewals : this.#requests;
+    const pool = request.isLimited ? this.#limited : this.#requests;
+    const agent = request.isRenewal ? this.renewals : pool;
     const headers = { ...request.headers, host: this.#host };
     const path = this.#prefix + request.path;
     // Avoid `http.request`: libraries such as global-agent wrap that function and replace the
     // agent, which would discard the client's TLS settings.
-    const outgoing = new http.ClientRequest({ ...this.#origin, method, path, headers, agent });
+    const options: Options = { ...this.#origin, method, path, headers, agent };
+    if (request.isRenewal) options.signals = signals;
+    const outgoing = new http.ClientRequest(options);
 
     let fail!: (error: unknown) => void;
     let cannotServe = false;
@@ -130,7 +143,10 @@ export class Node {
       let sentAt: number;
       fail = reject;
       outgoing.on("error", reject);
-      restartTimeout(Math.min(timeoutMs, ATTEMPT_MS), "DNS lookup or connection timed out");
+      // The connector has timeouts of its own, so a request can queue for a limited connection.
+      const isQueued = Object.keys(agent.requests).length > 0;
+      const connectMs = isQueued ? IDLE_MS_MAX : Math.min(timeoutMs, ATTEMPT_MS);
+      restartTimeout(connectMs, "DNS lookup or connection timed out");
 
       outgoing.on("socket", (socket) => {
         socket.unref();
@@ -139,6 +155,7 @@ export class Node {
           outgoing.on("close", () => waitingSockets.delete(socket));
         }
         restartTimeout(timeoutMs, "timed out waiting for a response");
+        request.onSent?.();
         sentAt = bootTime();
         outgoing.end(content);
       });
@@ -188,6 +205,7 @@ export class Node {
    */
   closeIdle(): void {
     this.#requests.closeIdle();
+    this.#limited.closeIdle();
     this.renewals.closeIdle();
   }
 
@@ -219,13 +237,21 @@ class Pool extends http.Agent {
   constructor(
     readonly protocol: string,
     connector: Connector,
+    maxSockets = Infinity,
   ) {
-    super({ keepAlive: true, timeout: IDLE_MS_MAX, maxFreeSockets: IDLE_CONNECTIONS_MAX });
-    this.createConnection = (options, done) => {
+    super({
+      keepAlive: true,
+      maxSockets,
+      timeout: IDLE_MS_MAX,
+      maxFreeSockets: IDLE_CONNECTIONS_MAX,
+    });
+    this.createConnection = (options: Options, done) => {
       // nock and msw call this method from their own agent, which needs the socket synchronously.
       if (options.agent !== this) return connector.connectImmediately().setNoDelay().unref();
 
-      connector.connect().then((socket) => done?.(null, socket), done as (error: Error) => void);
+      connector
+        .connect(options.signals)
+        .then((socket) => done?.(null, socket), done as (error: Error) => void);
       return undefined;
     };
   }

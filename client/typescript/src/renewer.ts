@@ -14,7 +14,7 @@ import { bootTime, checkAt, startTimeout } from "./clock.js";
 import type { Cluster } from "./cluster.js";
 import { ATTEMPT_MS, type Node } from "./node.js";
 import { clearTimeout } from "./timers.js";
-import { sleep } from "./waiting.js";
+import { type Signals, sleep } from "./waiting.js";
 
 /**
  * The size limit of a request, and the bytes that a session counts in addition to its check. The
@@ -24,10 +24,15 @@ const REQUEST_BYTES_MAX = 1024 * 1024;
 const SESSION_BYTES = 128;
 /**
  * The maximum number of hedged requests for one late request. An attempt sends at most one for each
- * `HEDGE_INTERVAL_MS` in its timeout.
+ * `HEDGE_INTERVAL_MS` in its timeout, and with multiple endpoints, one to each of the others.
  */
 const HEDGES_MAX = 8;
 const HEDGE_INTERVAL_MS = 100;
+/**
+ * A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake, and
+ * a node that resumes after a stall skips those of closed connections.
+ */
+const OPEN_HEDGES_MAX = 3;
 /** An attempt times out after `ttlMs / TIMEOUT_DIVISOR`, up to `ATTEMPT_MS`. */
 const TIMEOUT_DIVISOR = 6;
 /** The backoff after a failed renewal is `ttlMs / BACKOFF_DIVISOR`, up to `BACKOFF_MS_MAX`. */
@@ -58,6 +63,7 @@ export interface Grant {
 
 /** The result of a renewal for one session. */
 export interface Renewal {
+  session?: string;
   expires_in_ms: number;
   /** The fencing tokens of the held leases that no longer exist. */
   missing?: number[];
@@ -115,6 +121,7 @@ export class Renewer {
   /** No session is due before this time. */
   #wakesAt = Infinity;
   #isFailing = false;
+  #isConnecting = false;
   /**
    * Whether the latest response arrived in time, and no request has been late since. Only then is
    * an attempt hedged, so that a cluster that is merely slow gets no additional load.
@@ -146,10 +153,8 @@ export class Renewer {
     };
     // Force a new timer: one left over from earlier sessions may be a fake (see `timers.ts`).
     if (this.#schedules.size === 0) this.#wakesAt = Infinity;
-    // If there is no renewal connection yet, renew immediately in order to open one.
-    const isFirst = this.#schedules.size === 0 && !this.#connectedNode();
-    if (isFirst) this.#wakeAt(0);
-    else this.#succeeded(schedule, openedAt);
+    if (this.#schedules.size === 0) this.#connect();
+    this.#succeeded(schedule, openedAt);
     this.#schedules.set(session, schedule);
     Renewer.#active.add(this);
   }
@@ -157,6 +162,15 @@ export class Renewer {
   remove(session: Renewable): void {
     this.#schedules.delete(session);
     if (this.#schedules.size === 0) Renewer.#active.delete(this);
+  }
+
+  /** Opens a connection for renewals, unless there is one. */
+  #connect(): void {
+    if (this.#isConnecting || this.#connectedNode()) return;
+    this.#isConnecting = true;
+    const request = { method: "GET", path: "/healthz", isRenewal: true } as const;
+    const done = (): void => void (this.#isConnecting = false);
+    this.#cluster.preferred.send(request, ATTEMPT_MS).then(done, done);
   }
 
   #wakeAt(time: number): void {
@@ -205,13 +219,13 @@ export class Renewer {
     const startedAt = bootTime();
     const ttlMs = Math.min(...schedules.map(({ session }) => session.ttlMs));
     const timeoutMs = Math.min(ttlMs / TIMEOUT_DIVISOR, ATTEMPT_MS);
-    const hedgesMax = this.#isPrompt ? HEDGES_MAX : 0;
+    const hedgesMax = this.#isPrompt ? Math.min(nodes.length - 1 || HEDGES_MAX, HEDGES_MAX) : 0;
     const hedges = Math.min(hedgesMax, Math.floor(timeoutMs / HEDGE_INTERVAL_MS));
     const succeeded = new AbortController();
-    const send = async (to: Node): Promise<AttemptResult> => {
+    const send = async (to: Node, replaced?: AbortSignal): Promise<AttemptResult> => {
       const sentAt = bootTime();
       try {
-        const result = await this.#send(to, schedules, succeeded.signal);
+        const result = await this.#send(to, schedules, [succeeded.signal, replaced]);
         this.#isPrompt = bootTime() - sentAt < timeoutMs;
         if (result.kind === "renewed") this.#isFailing = false;
         succeeded.abort();
@@ -233,9 +247,12 @@ export class Renewer {
     if (result.kind === "late") {
       this.#isPrompt = false;
       node.closeIdle();
+      const copies: AbortController[] = [];
       for (let nth = 1; nth <= hedges; nth++) {
         if (!schedules.some(({ session }) => this.#schedules.has(session))) return;
-        void send(nodes[(nodes.indexOf(node) + nth) % nodes.length]);
+        copies.at(-OPEN_HEDGES_MAX)?.abort();
+        copies.push(new AbortController());
+        void send(nodes[(nodes.indexOf(node) + nth) % nodes.length], copies.at(-1)!.signal);
         await sleep((timeoutMs / hedges) * (0.5 + Math.random() / 2), []);
         if (succeeded.signal.aborted) return;
       }
@@ -263,21 +280,28 @@ export class Renewer {
   }
 
   /** Sends one request, and applies the result for each session. */
-  async #send(node: Node, schedules: Schedule[], signal: AbortSignal): Promise<AttemptResult> {
+  async #send(node: Node, schedules: Schedule[], signals: Signals): Promise<AttemptResult> {
     const ttlMs = Math.max(...schedules.map(({ session }) => session.ttlMs));
     const content = JSON.stringify({
       sessions: schedules.map(({ session }) => session.id),
       checks: schedules.map(({ session }) => session.check),
+      brief: true,
     });
     // No idempotency key is needed, because renewing a session twice is harmless.
-    const { body, sentAt } = await this.#cluster.attempt<{ sessions: Renewal[] }>(
+    const { body, sentAt } = await this.#cluster.attempt<{ sessions: Renewal[]; omitted: number }>(
       node,
-      { method: "POST", path: "/v1/sessions/renew", content, isRenewal: true, signals: [signal] },
+      { method: "POST", path: "/v1/sessions/renew", content, isRenewal: true, signals },
       Math.min(ttlMs, LATE_MS_MAX),
     );
 
-    for (const [index, schedule] of schedules.entries()) {
-      const renewal = body.sessions[index];
+    if (body.sessions.length + body.omitted !== schedules.length) {
+      throw new Error("the response does not account for all sessions");
+    }
+
+    const listed = new Map(body.sessions.map((renewal) => [renewal.session, renewal]));
+    for (const schedule of schedules) {
+      const { id, ttlMs } = schedule.session;
+      const renewal = listed.get(id) ?? { expires_in_ms: ttlMs };
       if (renewal.error) {
         this.#retry([schedule], sentAt, renewal.error);
       } else {

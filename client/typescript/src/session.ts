@@ -3,8 +3,6 @@
  *
  * Each acquisition has its own session. As a result, two tasks in the same process exclude each
  * other, and closing the session undoes anything that a request without a response may have done.
- * If no request can still be in flight, the next acquisition may reuse the session ID (see
- * `pool.ts`).
  *
  * The client tracks a local deadline for the session, which always passes before the session
  * expires in the cluster: the TTL is counted from before the renewal was sent, and is reduced by 1%
@@ -12,13 +10,11 @@
  * even if a later renewal would succeed.
  */
 
-import { isDeepStrictEqual } from "node:util";
-
 import { bootTime, checkAt } from "./clock.js";
 import { type Call, type Cluster, isRefused, lockPath, type Response } from "./cluster.js";
 import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } from "./errors.js";
 import type { Liveness } from "./liveness.js";
-import type { SessionPool, UnusedSession } from "./pool.js";
+import { randomId } from "./random.js";
 import type { Grant, LeaseCheck, Renewable, Renewal, Renewer } from "./renewer.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 import { TIMER_MS_MAX } from "./waiting.js";
@@ -37,8 +33,7 @@ export interface Context {
   cluster: Cluster;
   renewer: Renewer;
   liveness: Liveness;
-  pool: SessionPool;
-  /** The sessions that are neither closed nor idle. */
+  /** The sessions that are not closed. */
   sessions: Set<Pick<Session, "onClientClosed">>;
   warn: (message: string) => void;
 }
@@ -56,7 +51,7 @@ interface CloseResponse {
 }
 
 export class Session implements Renewable {
-  readonly id: string;
+  readonly id = randomId();
   readonly ttlMs: number;
   /** A description of the session's locks, for warnings and error messages. */
   readonly label: string;
@@ -69,22 +64,20 @@ export class Session implements Renewable {
    * warning, and is closed without `gave_up`.
    */
   isHeld = false;
-  /**
-   * Whether the session was reused from the idle pool and is not yet known to be alive. The flag is
-   * cleared when an acquire request is rejected with `held` or `delayed`, because these errors
-   * prove that the session is alive.
-   */
-  mayHaveEndedWhileIdle = false;
+  /** Whether a response has shown that the session was opened. */
+  isOpen = false;
   /** Why the session ended in the cluster, if a response has reported the cause. */
   cause?: unknown;
   readonly #context: Context;
-  readonly #key: string;
-  /** See `UnusedSession.released`. */
-  readonly #released: number;
-  readonly #ended = new AbortController();
-  readonly #revoked = new AbortController();
+  /** The request that opens the session, unless its rejection has shown that there is none. */
+  #opening?: Call;
+  /** Why the session has ended. `reason` is unset after a release, until somebody reads it. */
+  #ending?: { reason?: unknown };
+  // Most applications never read the signals, so they are created on demand.
+  #ended?: AbortController;
+  #revoked?: AbortController;
   /** The local deadline, as a `bootTime` value. Each successful renewal extends it. */
-  #expiresAt: number;
+  #expiresAt = Infinity;
   /**
    * The earliest deadline that renewals cannot extend, set by `maxHoldMs` or by a revocation, and
    * the error to report when that deadline passes.
@@ -92,30 +85,16 @@ export class Session implements Renewable {
   #hardDeadline?: { endsAt: number; error: LockLostError };
   #timer?: NodeJS.Timeout;
   #isLost = false;
-  /**
-   * Whether the session may return to the idle pool. This requires that the session is for a single
-   * lock, and that each request received a final response on its first attempt. Otherwise, a
-   * delayed copy of a request could still arrive and acquire a lock that nobody would release.
-   */
-  #isReusable: boolean;
   #closed?: Promise<void>;
   /** The lock that a request is waiting for, and the function that ends the wait with a grant. */
-  #awaited?: { lock: string; mode: unknown; grant: (response: Response<Grant>) => void };
+  #awaited?: { lock: string; grant: (response: Response<Grant>) => void };
 
-  constructor(context: Context, names: string[], unused: UnusedSession) {
-    const { id, key, ttlMs, expiresAt } = unused;
-    this.#released = unused.released;
-    this.id = id;
+  /** Creates a session that the first call to `acquire` opens. */
+  constructor(context: Context, names: string[], ttlMs: number) {
     this.ttlMs = ttlMs;
     this.label = `the lock "${names.join('" + "')}"`;
     this.#context = context;
-    this.#key = key;
-    this.#expiresAt = expiresAt;
-    this.#isReusable = names.length === 1;
     context.sessions.add(this);
-    // Invert `localDeadline` to find the time at which the current TTL started.
-    context.renewer.add(this, expiresAt - ttlMs * (1 - DRIFT));
-    this.#watchClock();
   }
 
   get leases(): number {
@@ -127,83 +106,104 @@ export class Session implements Renewable {
     return { held, awaited: this.#awaited?.lock };
   }
 
-  /** Aborts when the session is lost or released. Reading it also checks the local deadline. */
-  get signal(): AbortSignal {
-    if (bootTime() >= this.#endsAt) {
+  /** Whether the session is lost or released. Reading this also checks the local deadline. */
+  get hasEnded(): boolean {
+    if (!this.#ending && bootTime() >= this.#endsAt) {
       const hardDeadline =
         this.#hardDeadline?.endsAt === this.#endsAt ? this.#hardDeadline : undefined;
       this.#lose(
         hardDeadline?.error ?? this.#lostError("the session could not be renewed within its TTL"),
       );
     }
+    return this.#ending !== undefined;
+  }
+
+  /** Aborts when the session has ended. */
+  get signal(): AbortSignal {
+    this.#ended ??= new AbortController();
+    if (this.hasEnded) this.#finish();
     return this.#ended.signal;
   }
 
   /** Aborts when an operator revokes one of the session's locks. */
   get revoked(): AbortSignal {
-    return this.#revoked.signal;
+    return (this.#revoked ??= new AbortController()).signal;
   }
 
   get #endsAt(): number {
     return Math.min(this.#expiresAt, this.#hardDeadline?.endsAt ?? Infinity);
   }
 
-  /** Sends an acquire or release request, and tracks whether the session remains reusable. */
-  call<Body>(call: Call): Promise<Response<Body>> {
-    const onFailure = (error: unknown): void => {
-      this.#isReusable &&= isRefused(error, "held", "delayed");
-      if (isRefused(error, "held", "delayed")) this.mayHaveEndedWhileIdle = false;
+  /** Sends a request in this session, and records the cause if the session has ended. */
+  async call<Body>(call: Call): Promise<Response<Body>> {
+    call.once = true;
+    try {
+      return await this.#context.cluster.call<Body>(call);
+    } catch (error) {
       if (isRefused(error, "session_gone")) this.cause = error.problem.cause;
-    };
-    return this.#context.cluster.call<Body>({ ...call, once: true, onFailure });
+      const leftNothing = isRefused(error, "held", "delayed", "wait_timeout", "session_gone");
+      if (leftNothing && call === this.#opening) this.#opening = undefined;
+      throw error;
+    }
+  }
+
+  /** Sends the acquire request that opens the session, and starts to renew the session. */
+  async open<Body>(call: Call): Promise<Response<Body>> {
+    const { liveness, renewer } = this.#context;
+    this.#opening = call;
+    const response = await this.call<Body & { opened: OpenResponse }>(call);
+    const leftMs = response.body.opened.expires_in_ms;
+    this.isOpen = true;
+    this.#expiresAt = localDeadline(response.sentAt, leftMs);
+    if (this.#closed) return response;
+
+    // Part of the TTL has passed if the request has waited or was retried.
+    renewer.add(this, response.sentAt + Math.min(0, leftMs - this.ttlMs));
+    this.#watchClock();
+    await liveness.add(this.id);
+    return response;
   }
 
   /**
-   * Sends a request that waits for `lock`. Returns its response, or the grant if a renewal reports
+   * Runs `poll`, which waits for `lock`. Returns its response, or the grant if a renewal reports
    * that first. The request may get stuck at a frozen node, which the health probes cannot detect
-   * behind a load balancer.
+   * behind a load balancer, or get no file descriptor.
    */
-  waitFor(lock: string, mode: unknown, call: Call): Promise<Response<Grant>> {
+  waitFor(
+    lock: string,
+    poll: (granted: AbortSignal) => Promise<Response<Grant>>,
+  ): Promise<Response<Grant>> {
     const granted = new AbortController();
     return new Promise<Response<Grant>>((resolve, reject) => {
       const grant = (response: Response<Grant>): void => {
-        this.#isReusable = false;
         resolve(response);
         granted.abort();
       };
-      this.#awaited = { lock, mode, grant };
-      const signals = [...(call.signals ?? []), granted.signal];
-      this.call<Grant>({ ...call, signals }).then(resolve, reject);
+      this.#awaited = { lock, grant };
+      poll(granted.signal).then(resolve, reject);
     }).finally(() => (this.#awaited = undefined));
   }
 
   onRenewal(renewal: Renewal, sentAt: number): void {
     this.cause ??= renewal.cause;
-    const expiresAt = Math.max(this.#expiresAt, localDeadline(sentAt, renewal.expires_in_ms));
-    // A response that arrives during the release still extends the deadline, which the next
-    // acquisition inherits. Otherwise, a session whose locks are held only briefly would never be
-    // renewed.
-    if (this.#closed && !renewal.cause) this.#expiresAt = expiresAt;
     // A loss is final even if this renewal succeeded: the holder may already have stopped its work.
-    if (this.signal.aborted) return;
+    if (this.hasEnded) return;
     if (renewal.cause) return this.#lose(this.#lostError(`the session ended: ${renewal.cause}`));
     if (renewal.missing?.length) {
       const reason = "the lease no longer exists, usually because an operator broke the lock";
       return this.#lose(this.#lostError(reason));
     }
 
-    this.#expiresAt = expiresAt;
+    this.#expiresAt = Math.max(this.#expiresAt, localDeadline(sentAt, renewal.expires_in_ms));
     for (const { lock, reason, ends_in_ms } of renewal.revoked ?? []) {
       const endsAt = localDeadline(sentAt, ends_in_ms);
       const deadline = new Date(Date.now() + endsAt - bootTime());
       const error = new LockRevokedError(lock, reason, deadline);
       this.#shorten(endsAt, error);
-      this.#revoked.abort(error);
+      (this.#revoked ??= new AbortController()).abort(error);
     }
     const { granted } = renewal;
-    if (!granted || granted.lock !== this.#awaited?.lock) return;
-    // A restore can bring back a lease or a queued request of an earlier acquisition.
-    if (isDeepStrictEqual(granted.mode, this.#awaited.mode) && granted.fence > this.#released) {
+    if (granted && granted.lock === this.#awaited?.lock) {
       this.#awaited.grant({ status: 200, body: granted, sentAt });
     }
   }
@@ -212,9 +212,6 @@ export class Session implements Renewable {
   add(lock: string, { fence, index }: { fence: number; index?: number | null }): void {
     this.fences.set(lock, fence);
     if (index != null) this.indexes.set(lock, index);
-    if (fence <= this.#released) {
-      this.#lose(this.#lostError("a restore brought back a lease that had been released"));
-    }
   }
 
   /** Records that a lease reaches its maximum hold time `ms` after `sentAt`. */
@@ -227,24 +224,23 @@ export class Session implements Renewable {
 
   /** Releases the locks. Throws a `LockLostError` if the locks had already been lost. */
   async release(oncePerMs?: number): Promise<void> {
-    const { signal } = this;
-    if (signal.aborted && !(signal.reason instanceof LockReleasedError)) {
-      const abandoned = this.abandon(signal.reason);
+    const reason = this.hasEnded && this.#ending?.reason;
+    if (reason && !(reason instanceof LockReleasedError)) {
+      const abandoned = this.abandon(reason);
       // `Client.close` no longer waits for this release, and the process is probably about to exit.
       if (this.#context.cluster.closed.aborted) await abandoned;
-      throw signal.reason;
+      throw reason;
     }
     const closed = this.#close(oncePerMs);
     // `#close` has not sent its request yet, so the signal aborts before the lock is free. An abort
     // listener that calls `release` again waits for the same `#closed` promise.
-    this.#ended.abort(new LockReleasedError(`${this.label} was released`));
+    this.#finish();
     await closed;
   }
 
   /** Aborts `signal` with `reason` and closes the session. Never rejects. */
   async abandon(reason: unknown): Promise<void> {
-    this.#isReusable = false;
-    if (!this.signal.aborted) this.#ended.abort(reason);
+    if (!this.hasEnded) this.#finish(reason);
     await this.#close().catch(() => undefined);
   }
 
@@ -286,7 +282,7 @@ export class Session implements Renewable {
 
   #watchClock(): void {
     clearTimeout(this.#timer);
-    if (this.#closed || this.signal.aborted) return;
+    if (this.#closed || this.hasEnded) return;
     this.#timer = checkAt(this.#endsAt, () => this.#watchClock());
   }
 
@@ -295,11 +291,19 @@ export class Session implements Renewable {
   }
 
   #lose(error: LockLostError): void {
-    if (this.#closed || this.#ended.signal.aborted) return;
+    if (this.#closed || this.#ending) return;
     this.#isLost = true;
     this.#stopRenewing();
     if (this.isHeld) this.#context.warn(error.message);
-    this.#ended.abort(error);
+    this.#finish(error);
+  }
+
+  /** Ends the session unless it has ended, and aborts the signal if there is one. */
+  #finish(reason?: unknown): void {
+    this.#ending ??= { reason };
+    if (!this.#ended || this.#ended.signal.aborted) return;
+    this.#ending.reason ??= new LockReleasedError(`${this.label} was released`);
+    this.#ended.abort(this.#ending.reason);
   }
 
   #stopRenewing(): void {
@@ -313,27 +317,21 @@ export class Session implements Renewable {
     return this.#closed;
   }
 
-  /**
-   * Releases the locks, and then returns the session to the pool or closes it. Closing alone is
-   * enough, unless the session is to be reused or a once-per period has to be started.
-   */
+  /** Closes the session. That releases the locks, but cannot start a once-per period. */
   async #end(oncePerMs?: number): Promise<void> {
-    if (oncePerMs === undefined && !this.#isReusable) return this.#delete();
+    await undefined; // Let the caller abort the signal first.
+    if (!this.#opening?.doubts) return this.#context.liveness.remove(this.id);
+    if (oncePerMs === undefined) return this.#delete();
     try {
       for (const [name, fence] of this.fences) {
-        const body = (): object => ({ session: this.id, fence, once_per_ms: oncePerMs });
+        const body = { session: this.id, fence, once_per_ms: oncePerMs };
         await this.#sendRelease({ method: "POST", path: `${lockPath(name)}/release`, body });
       }
     } catch (error) {
-      if (oncePerMs === undefined && endedDuringRelease(error)) return;
       if (!isRefused(error, "fence_stale", "session_gone")) throw error;
       throw new LockLostError(`${this.label} was lost before it was released`, { cause: error });
     } finally {
-      const { id, ttlMs } = this;
-      const released = Math.max(this.#released, ...this.fences.values());
-      const unused = { id, key: this.#key, ttlMs, expiresAt: this.#expiresAt, released };
-      if (this.#isReusable) this.#context.pool.keep(unused);
-      else await this.#delete().catch(() => undefined);
+      await this.#delete().catch(() => undefined);
     }
   }
 
@@ -366,7 +364,7 @@ export class Session implements Renewable {
 
   /** Sends a release or close request, and retries it until the session's local deadline. */
   #sendRelease<Body>(call: Call): Promise<Response<Body>> {
-    const timeoutMs = Math.max(this.#endsAt - bootTime(), CLOSE_MS_MIN);
+    const timeoutMs = Math.max(this.isOpen ? this.#endsAt - bootTime() : 0, CLOSE_MS_MIN);
     return this.call<Body>({ timeoutMs, isRelease: true, ...call });
   }
 }

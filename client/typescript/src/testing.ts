@@ -67,7 +67,7 @@ export class TestCluster {
     const { signal } = new AbortController();
     // A separate `Cluster`, without an access token or certificates, sends the operator's request.
     const operator = new Cluster([this.endpoint], () => "", undefined, signal);
-    const body = (): object => ({ reason: "broken by a test" });
+    const body = { reason: "broken by a test" };
     await operator.call({ method: "POST", path: `${lockPath(name)}/break`, body, once: true });
     // `operator` sends no further requests, so close its connection.
     operator.preferred.closeIdle();

@@ -53,7 +53,7 @@ export async function abortable<T>(work: Promise<T>, signals: Signals): Promise<
 export async function sleep(ms: number, signals: Signals, until?: Promise<void>): Promise<void> {
   let timer;
   const over = new Promise<void>((resolve) => {
-    timer = setTimeout(resolve, Math.ceil(ms)).unref();
+    timer = setTimeout(resolve, Math.ceil(Math.max(ms, 0))).unref();
     until?.then(resolve, () => resolve());
   });
   try {

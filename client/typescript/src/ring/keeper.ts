@@ -258,7 +258,7 @@ export class Keeper {
     const { body } = await this.view.context.cluster.call<{ epoch: number }>({
       method,
       path: `${this.view.path}/members/${encodeURIComponent(this.name)}${suffix}`,
-      body: () => ({ ...fields, session: session.id }),
+      body: { ...fields, session: session.id },
       timeoutMs: Infinity,
       signals,
     });

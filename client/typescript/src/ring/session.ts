@@ -40,7 +40,8 @@ export class MemberSession implements Renewable {
     ttlMs: number,
     signals: Signals,
   ): Promise<MemberSession> {
-    const body = (): object => ({ ttl_ms: ttlMs, owner });
+    await context.liveness.reportDeaths();
+    const body = { ttl_ms: ttlMs, owner };
     const call = { method: "POST", path: "/v1/sessions", body, once: true, signals } as const;
     const opened = await context.cluster.call<OpenResponse>({ ...call, timeoutMs: Infinity });
     const session = new MemberSession(context, opened);
