@@ -17,7 +17,7 @@ def response(status: str, body: str) -> bytes:
 
 
 CUT = b""
-QUEUED = response("202 Accepted", "{}")
+QUEUED = response("202 Accepted", '{"opened": {"expires_in_ms": 10000}}')
 LIMIT = response("429 Too Many Requests", '{"code": "limit"}')
 NEW_ERROR = response("503 Service Unavailable", '{"code": "since_version_9"}')
 

@@ -7,14 +7,11 @@ import sys
 import threading
 import time
 import unittest
-from typing import Any
-from unittest import mock
 
 from cluster import ENDPOINTS, LONG, call, wait_until
 from faults import FaultyProxy
 
 from lockring import Client, LockLost, LockTimeout
-from lockring._limiter import Limiter
 
 # A process that a script starts in the background ignores SIGINT, and so do its children.
 INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)"
@@ -118,20 +115,6 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
             await release
         proxy.is_down = False
         await self.wait_until("abandoned", 0, 0)
-
-    async def test_blocks_that_end_together_can_take_longer_than_their_ttl(self) -> None:
-        locks = [self.client.lock(f"burst-{n}", ttl=10) for n in range(24)]
-        for lock in locks:
-            await lock.__aenter__()
-        cluster = self.client._sessions().cluster
-        send = cluster.send
-
-        async def send_slowly(*arguments: Any, **options: Any) -> object:
-            await asyncio.sleep(0.5)
-            return await send(*arguments, **options)
-
-        with mock.patch.multiple(cluster, send=send_slowly, _release_limiter=Limiter(1)):
-            await asyncio.gather(*(lock.__aexit__(None, None, None) for lock in locks))
 
     async def test_lock_is_kept_while_the_event_loop_is_blocked(self) -> None:
         async with self.client.lock("blocked", ttl=3) as lock:

@@ -189,12 +189,12 @@ class CallersTest(unittest.TestCase):
         wait_until(lambda: not call("GET", "/v1/locks/collected")["holders"])
         self.assertEqual(self.client.holders("collected"), [])
 
-    def test_wait_without_a_connection_tries_again_until_its_timeout(self) -> None:
+    def test_wait_without_a_connection_ends_at_its_timeout_or_with_a_renewal(self) -> None:
         lock = self.client.lock("polled", ttl=LONG).acquire()
         with mock.patch("lockring._acquisition._wait_limiter", return_value=Limiter(0)):
             self.assertRaises(LockTimeout, self.client.lock("polled", timeout=0.2).acquire)
             threading.Timer(0.2, lock.release).start()
-            self.assertTrue(self.client.lock("polled").acquire())
+            self.assertTrue(self.client.lock("polled", ttl=6).acquire())
 
     def test_cancelled_task_does_not_release_the_lock_of_another(self) -> None:
         async def main() -> None:

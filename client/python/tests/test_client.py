@@ -263,14 +263,14 @@ class ClientTest(unittest.TestCase):
         with full, socket.create_connection(full.getsockname()):  # fills the queue
             client = Client([f"http://127.0.0.1:{full.getsockname()[1]}", ENDPOINTS[0]], timeout=60)
             started = time.monotonic()
-            run(client._sessions().cluster.call("GET", "/v1/locks/x", wait=60.0))
+            client.holders("x")
             self.assertLess(time.monotonic() - started, 15)
 
     def test_lease_counts_from_the_first_attempt(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0])
         proxy.is_silent = True
         lock = Client([proxy.url, ENDPOINTS[0]]).lock("late", ttl=LONG)
-        with mock.patch("lockring._renewer.Renewer.connect"):
+        with mock.patch("lockring._renewer.Renewer.connect", return_value=None):
             lease = lock.acquire()
         # The first attempt opened the session, and the client waited 3 s for the response.
         self.assertLess(lease.remaining(), LONG * 0.99 - 2.5)
@@ -287,9 +287,9 @@ class ClientTest(unittest.TestCase):
     def test_waiting_request_is_repeated_at_the_leader_after_a_pause(self) -> None:
         leader = FaultyProxy(ENDPOINTS[0])
         header = f"\r\nlockring-leader: {leader.url}\r\n\r\n".encode()
-        stopping = FaultyProxy(ENDPOINTS[0], [QUEUED.replace(b"\r\n\r\n", header)])
+        stopping = FaultyProxy(ENDPOINTS[0], [QUEUED, QUEUED.replace(b"\r\n\r\n", header)])
         started = time.monotonic()
-        with mock.patch("lockring._cluster._QUEUED_DELAY", 0.5):
+        with mock.patch("lockring._acquisition._POLL_INTERVAL", 0.5):
             with Client([stopping.url, leader.url]).lock("handed-over"):
                 self.assertGreater(time.monotonic() - started, 0.5)
                 self.assertIn(b"/acquire ", leader.requests[0])
@@ -420,7 +420,10 @@ class ClientTest(unittest.TestCase):
     def test_descriptor_that_the_application_has_reused_is_left_alone(self) -> None:
         liveness = LivenessFile()
         with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile() as own:
-            with mock.patch.dict(os.environ, LOCKRING_LIFE_DIR=directory):
+            with (
+                mock.patch.dict(os.environ, LOCKRING_LIFE_DIR=directory),
+                mock.patch("lockring._liveness.asyncio"),
+            ):
                 liveness.add("cluster", "0" * 32)
             assert liveness._descriptor is not None
             reused = os.dup2(own.fileno(), liveness._descriptor)

@@ -11,7 +11,7 @@ from lockring._background import Call, with_timeout
 from lockring._clock import boot_time
 from lockring._cluster import Request, Response
 from lockring._limiter import Limiter
-from lockring._session import Session, SessionSettings
+from lockring._session import Session
 from lockring._sessions import Sessions
 from lockring._settings import Settings
 
@@ -34,20 +34,15 @@ class LimiterTest(unittest.IsolatedAsyncioTestCase):
         return order
 
     async def test_oldest_goes_first(self) -> None:
-        self.assertEqual(await self.order(Limiter(0, LONG)), [0, 1, 2, 3, 4, 5])
-
-    async def test_newest_goes_first_for_a_while_after_a_caller_has_given_up(self) -> None:
-        for lifo_time, expected in {LONG: [5, 4, 3, 0, 2, 1], 0.0: [0, 1, 2, 3, 4, 5]}.items():
-            limiter = Limiter(0, lifo_time)
-            limiter.record_abandoned()
-            self.assertEqual(await self.order(limiter), expected)
+        self.assertEqual(await self.order(Limiter(0)), [0, 1, 2, 3, 4, 5])
 
 
 class SessionTest(unittest.IsolatedAsyncioTestCase):
     def setUp(self) -> None:
         self.sessions = Sessions(Settings("http://127.0.0.1:1", None, None, None, None, None, LONG))
         self.sessions.cluster.send = self.send  # type: ignore[method-assign]
-        self.sessions.renewer.connect = mock.AsyncMock()  # type: ignore[method-assign]
+        self.sessions.renewer.connect = mock.Mock()  # type: ignore[method-assign]
+        self.sessions._report_deaths = mock.AsyncMock()  # type: ignore[method-assign]
         self.addAsyncCleanup(self.close)
         self.ids = itertools.count(1)
         self.clock: Callable[[], float] = boot_time
@@ -63,14 +58,18 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         body = json.loads(request.content or "{}")
         if request.method == "DELETE":
             return Response(200, {"released": [], "replayed": False}, sent)
-        if "ttl_ms" in body:
-            return Response(201, {"session": next(self.ids), "expires_in_ms": body["ttl_ms"]}, sent)
         self.renewals.append(body["sessions"])
         rows = [{"session": session, **self.row()} for session in body["sessions"]]
-        return Response(200, {"sessions": rows}, sent)
+        return Response(200, {"sessions": rows, "omitted": 0}, sent)
 
     async def open(self, ttl: float) -> Session:
-        return await Call(self.sessions.open(SessionSettings(ttl, "")))
+        async def open() -> Session:
+            session = await self.sessions.create(ttl)
+            session.id = str(next(self.ids))
+            self.sessions.start(session, self.clock(), {"expires_in_ms": ttl * 1000})
+            return session
+
+        return await Call(open())
 
     async def until(self, is_true: Callable[[], object]) -> None:
         async def wait() -> None:
@@ -102,23 +101,11 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         await self.until(lambda: forbidden.renewed > other.renewed > opened)
         self.assertEqual(self.renewals[:2], [["1", "2"], ["1"]])
 
-    async def test_late_answer_does_not_affect_the_next_holder(self) -> None:
-        session = await self.open(LONG)
-        revoked = [{"lock": "a", "fence": 1, "ends_in_ms": 0, "reason": "why"}]
-
-        async def renew() -> None:
-            session.apply(boot_time(), {**self.row(), "missing": [1], "revoked": revoked})
-            session.add([{"lock": "a", "fence": 2}])
-            session.apply(boot_time(), {**self.row(), "missing": [1], "revoked": revoked})
-
-        await Call(renew())
-        self.assertTrue(session.remaining() > 0.0 and not session.revoked.is_set())
-
     async def test_session_that_expires_before_its_response_is_replaced(self) -> None:
         gone = Response(410, {"code": "session_gone", "cause": "expired"}, 0.0)
         opened = Response(201, {"session": "2", "expires_in_ms": 9000}, boot_time())
         with mock.patch.object(self.sessions.cluster, "send", side_effect=[gone, opened]):
-            self.assertEqual((await self.open(9.0)).id, "2")
+            self.assertEqual((await Call(self.sessions.open_member(9.0, ""))).id, "2")
 
     async def test_one_request_renews_all_sessions_soon_after_a_suspension(self) -> None:
         suspended = 0.0
@@ -127,7 +114,7 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
             mock.patch("lockring._session.boot_time", self.clock),
             mock.patch("lockring._renewer.boot_time", self.clock),
             mock.patch("lockring._renewer._CHECK_INTERVAL", 0.01),
-            mock.patch("lockring._renewer._REQUEST_BYTES_MAX", 3 * 150),
+            mock.patch("lockring._renewer._REQUEST_BYTES_MAX", 3 * 140),
         ):
             for ttl in (LONG, LONG, LONG, LONG * 2, LONG * 10):
                 await self.open(ttl)
@@ -151,24 +138,6 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         await with_timeout(60, session.lost)
         self.assertEqual(session.revoked.reason, "why")
         self.assertEqual(session.lost.reason, "the lease was revoked: why")
-
-    async def test_renewal_delivers_no_grant_of_an_earlier_acquisition(self) -> None:
-        session = await self.open(LONG)
-
-        async def wait() -> Response:
-            async def request() -> Response:
-                for fence, mode in [(1, "exclusive"), (2, "shared"), (3, "exclusive")]:
-                    granted = {"lock": "a", "mode": mode, "fence": fence}
-                    session.apply(boot_time(), {**self.row(), "granted": granted})
-                return await asyncio.Future()
-
-            session.add([{"lock": "a", "fence": 1}])
-            session.detach()
-            session.is_reusable = True
-            return await session.wait_for("a", "exclusive", request())
-
-        self.assertEqual((await Call(wait())).body["fence"], 3)
-        self.assertFalse(session.is_reusable)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """One acquisition of a lock, from the request to the release.
 
-Each acquisition has exclusive use of a session. Threads of one process therefore exclude each
-other, and closing the session undoes everything that a canceled call has done. If the session is
-lost during the wait, the acquisition starts over with a new session.
+Each acquisition has its own session, which its first request opens. Threads of one process
+therefore exclude each other, and closing the session undoes everything that a canceled call has
+done. If the session is lost during the wait, the acquisition starts over with a new session.
 
 This module implements the protocol in `docs/internals/client-specification.md`. The public
 wrappers, `Lock` and `Lease`, are in `_lock`.
@@ -14,7 +14,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Optional
 from urllib.parse import quote
@@ -23,6 +23,7 @@ from weakref import WeakValueDictionary
 from ._background import (
     LOGGER,
     Call,
+    Notice,
     call_soon,
     can_wait,
     cancel_on,
@@ -33,11 +34,11 @@ from ._background import (
     log,
 )
 from ._clock import boot_time
-from ._cluster import Deadline
+from ._cluster import Deadline, Operation, Response
 from ._durations import milliseconds
 from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
 from ._limiter import BlockMutex, Limiter
-from ._session import Session, SessionSettings
+from ._session import Session
 from ._sessions import Sessions
 
 # The longest wait time that the cluster accepts. A call that waits longer sends a new request.
@@ -46,19 +47,14 @@ _WAIT_MAX = 24 * 3600.0
 _LONG_WAIT = 30.0
 # When a wait has lasted this long, the client warns if it looks like a deadlock.
 _SUSPICIOUS_WAIT = 1.0
-# Each waiting request uses a connection. Once this many requests are waiting, new acquisitions
-# first try without waiting, so that a burst of calls for free locks does not open a connection for
-# each.
-_TRY_FIRST_THRESHOLD = 64
 # If a grant arrives more than this many seconds after its request was sent, the client asks again
 # how much of the maximum hold time remains.
 _GRANT_AGE_MAX = 0.1
 # The error codes which mean that a lock is not free.
 _NOT_FREE = ("held", "wait_timeout", "delayed")
-# An acquisition that cannot get a connection for its wait polls the lock instead. The delay before
-# each poll is `1 + n * _POLL_INTERVAL` seconds, where `n` is the number of other acquisitions that
-# are waiting for a connection.
-_POLL_INTERVAL = 0.01
+# The minimum time between two requests of a wait. A node that is shutting down responds immediately
+# that the request is still queued, which would otherwise cause a busy loop.
+_POLL_INTERVAL = 0.05
 # How often a `with` block that is past its timeout checks whether the block ahead of it has
 # acquired the lock.
 _MUTEX_CHECK_INTERVAL = 0.05
@@ -117,6 +113,17 @@ def _suppress_if_can_wait(wait_end: float) -> Iterator[None]:
             raise
 
 
+class _SessionLost(Exception):
+    """The session has ended before its request had a result."""
+
+
+async def _while_live(session: Session, request: Awaitable[Response]) -> Response:
+    response = await cancel_on(session.lost, request)
+    if response is None:
+        raise _SessionLost
+    return response
+
+
 class Acquisition:
     """The state of one acquisition. Unless noted otherwise, it runs in the background thread."""
 
@@ -125,8 +132,7 @@ class Acquisition:
     ) -> None:
         self.sessions = sessions
         self.options = options
-        #: Whether the application has released or abandoned this acquisition. The session may then
-        #: be reused by another acquisition.
+        #: Whether the application has released or abandoned this acquisition.
         self.has_ended = False
         # Acquisitions that share a mutex, which are the `with` blocks of one lock object, exclude
         # each other until `abandon` is called.
@@ -140,12 +146,10 @@ class Acquisition:
         self._session: Optional[Session] = None
         self._acquiring: Optional[asyncio.Task[Any]] = None
         self._releasing: Optional[asyncio.Task[bool]] = None
+        self._timers: list[asyncio.TimerHandle] = []
 
     def remaining(self) -> float:
-        left = 0.0 if self._session is None else self._session.remaining()
-        # Read `has_ended` last. Another thread can release the lock in between, and `left` could
-        # then belong to the next acquisition that uses the session.
-        return 0.0 if self.has_ended else left
+        return 0.0 if self._session is None or self.has_ended else self._session.remaining()
 
     async def acquire(self) -> None:
         """Waits for the lock, and sets `fences`, `indexes`, `lost` and `revoked`."""
@@ -153,11 +157,9 @@ class Acquisition:
             raise asyncio.CancelledError
         self._acquiring = asyncio.current_task()
         wait = math.inf if self.options.timeout is None else self.options.timeout
-        wait_end = time.monotonic() + wait
+        self._started = time.monotonic()
+        wait_end = self._started + wait
         self._deadline = Deadline(self.sessions.cluster.settings, wait)
-        loop = asyncio.get_running_loop()
-        warning = loop.call_later(_SUSPICIOUS_WAIT, self._warn_of_deadlock)
-        timer = loop.call_later(_LONG_WAIT, lambda: create_task(self._log_holder()))
         try:
             await self._acquire_mutex(wait_end)
             await self._acquire(wait_end)
@@ -166,10 +168,20 @@ class Acquisition:
             _granted.update({(*self._thread, name): self for name in self.options.names})
         finally:
             self._acquiring = None
-            warning.cancel()
-            timer.cancel()
+            for timer in self._timers:
+                timer.cancel()
             if self._session is None:
                 self.abandon()
+
+    def _watch_wait(self) -> None:
+        """Arranges for the log messages about a long wait."""
+        if not self._timers:
+            later = asyncio.get_running_loop().call_later
+            waited = time.monotonic() - self._started
+            self._timers = [
+                later(_SUSPICIOUS_WAIT - waited, self._warn_of_deadlock),
+                later(_LONG_WAIT - waited, lambda: create_task(self._log_holder())),
+            ]
 
     async def _acquire_mutex(self, wait_end: float) -> None:
         """Waits until no other `with` block is using the same lock object."""
@@ -181,7 +193,10 @@ class Acquisition:
                 "call lock() once for each block"
             )
         acquiring = self._wait_for_mutex(self._mutex, wait_end)
-        await (acquiring if self._mutex.available else cancel_on(self.sessions.closed, acquiring))
+        if self._mutex.available:
+            return await acquiring
+        self._watch_wait()
+        await cancel_on(self.sessions.closed, acquiring)
 
     async def _wait_for_mutex(self, mutex: BlockMutex, wait_end: float) -> None:
         def time_left() -> float:
@@ -200,12 +215,9 @@ class Acquisition:
 
     async def _acquire(self, wait_end: float) -> None:
         """Acquires the locks, and starts over with a new session whenever one is lost."""
-        settings = SessionSettings(self.options.ttl, self.options.owner, self.options.lock_delay)
-        idle = self.sessions.take_idle(settings)
-        is_replacement = False
-
+        is_late = False
         while True:
-            session = idle or await self.sessions.open(settings, deadline=self._deadline)
+            session = await self.sessions.create(self.options.ttl)
             problem: dict[str, Any] = {}
             try:
                 if await self._attempt(session, wait_end):
@@ -213,11 +225,7 @@ class Acquisition:
             except Refused as refused:
                 problem = refused.problem
                 session.cause = problem.get("cause", session.cause)
-                if idle and refused.code not in _NOT_FREE:
-                    # The idle sessions may be unusable, for example because the access token has
-                    # changed.
-                    self.sessions.close_idle()
-                elif refused.code not in (*_NOT_FREE, "session_gone", "lease_ended"):
+                if refused.code not in (*_NOT_FREE, "session_gone", "lease_ended"):
                     raise
 
             self.sessions.check_open()
@@ -225,16 +233,15 @@ class Acquisition:
             if wait_end <= time.monotonic():
                 if problem.get("code") in _NOT_FREE:
                     raise self._not_free(problem)
-                if is_replacement:
+                if is_late:
                     raise Unavailable(
                         f"the sessions that were waiting for {self.options} were lost"
                     )
+                is_late = True
 
+            # The session was lost, for example during an outage. Keep waiting with a new session.
             await cancel_on(self.sessions.closed, self._learn_cause(session))
             self._raise_if_terminated(session)
-            # The session was lost, for example during an outage. Keep waiting with a new session.
-            is_replacement = True
-            idle = None
 
     async def _learn_cause(self, session: Session) -> None:
         """Closes a lost session to find out from the response why it ended.
@@ -242,7 +249,7 @@ class Acquisition:
         A client that was paused or partitioned may have missed that an operator terminated the
         session.
         """
-        if session.cause or not session.has_ended() or self.options.is_campaign:
+        if session.cause or self.options.is_campaign:
             return
         path = f"/v1/sessions/{session.id}"
         try:
@@ -252,7 +259,7 @@ class Acquisition:
 
     def _raise_if_terminated(self, session: Session) -> None:
         """Raises `Refused` if an operator canceled the wait by terminating its session."""
-        if session.cause != "ended_by_operator" or session.was_idle or self.options.is_campaign:
+        if session.cause != "ended_by_operator" or self.options.is_campaign:
             return
         detail = f"an operator terminated the session that was waiting for {self.options}"
         raise Refused({"code": "session_gone", "cause": session.cause, "detail": detail})
@@ -269,16 +276,17 @@ class Acquisition:
     async def _attempt(self, session: Session, wait_end: float) -> bool:
         """Tries to acquire all locks in `session`. Returns `False` if the session is lost.
 
-        Unless the attempt succeeds, the session is closed or returned to the idle pool.
+        Unless the attempt succeeds, the session is closed.
         """
-        session.is_reusable = len(self.options.names) == 1
-        is_held_or_delayed = False
         try:
-            await cancel_on(session.lost, self._acquire_all(session, wait_end))
+            connecting = self.sessions.renewer.connect()
+            await self._acquire_all(session, wait_end)
+            if connecting:
+                await completes_within(self.options.ttl / 6, connecting)
             if not session.is_live_or_mark_lost():
                 return False
             self._session = session
-            session.is_held = True
+            session.is_held = session.was_held = True
             self.fences = session.fences
             self.indexes = session.indexes
             self.lost = session.lost
@@ -287,17 +295,11 @@ class Acquisition:
             options = self.options
             lost._add(lambda: log(logging.WARNING, "%s was lost: %s", options, lost.reason))
             return True
-        except Refused as refused:
-            is_held_or_delayed = refused.code in ("held", "delayed")
-            raise
+        except _SessionLost:
+            return False
         finally:
             if self._session is None:
-                # No work was done under these leases, so they need no lock delay. Detaching makes
-                # the close count as a release rather than a loss.
-                session.detach()
-                if not is_held_or_delayed:
-                    session.is_reusable = False
-                self.sessions.give_back(session)
+                session.close()
 
     async def _acquire_all(self, session: Session, wait_end: float) -> None:
         names = self.options.names
@@ -308,62 +310,92 @@ class Acquisition:
             with _suppress_if_can_wait(wait_end):
                 granted = await self._request(session, "/v1/acquire", {"locks": locks})
                 return session.add(granted["leases"])
-            session.was_idle = False
         # All clients acquire locks in name order, which prevents deadlocks between them.
         for name in sorted(names):
-            session.add([{**await self._acquire_one(session, name, wait_end), "lock": name}])
-            session.was_idle = False
-
-    async def _acquire_one(self, session: Session, name: str, wait_end: float) -> dict[str, Any]:
-        """Acquires one lock, waiting in its queue or polling it. Returns the grant."""
-        path = f"{path_of(name)}/acquire"
-        body = {"mode": self.options.mode, "value": self.options.value}
-        limiter = _wait_limiter()
-        # In a reused session, first try without waiting. If a waiting request failed with
-        # `session_gone`, the client could not tell whether the session had ended while it was idle
-        # (start over) or an operator had canceled the wait (fail).
-        tries_first = session.was_idle or self.sessions.cluster.waits >= _TRY_FIRST_THRESHOLD
-        while True:
-            if tries_first or wait_end <= time.monotonic():
-                with _suppress_if_can_wait(wait_end):
-                    return await self._request(session, path, body)
-                session.was_idle = False
-            # Poll instead of blocking until a permit is free. The callers that hold the permits may
-            # be waiting for other locks, including locks that this caller holds, which would be a
-            # deadlock.
-            until = min(wait_end, time.monotonic() + 1.0 + limiter.queue_length * _POLL_INTERVAL)
-            if await limiter.acquire(lambda: until - time.monotonic()):
-                break
-            tries_first = True
-        try:
             wait = min(max(0.0, wait_end - time.monotonic()), _WAIT_MAX)
-            return await self._request(session, path, body, wait, name)
-        finally:
-            limiter.release()
+            body = {"mode": mode, "value": self.options.value, "wait_ms": math.ceil(wait * 1000)}
+            path = f"{path_of(name)}/acquire"
+            session.add([await self._request(session, path, body, wait, name)])
 
     async def _request(
         self, session: Session, path: str, body: dict[str, Any], wait: float = 0.0, name: str = ""
     ) -> dict[str, Any]:
-        """Sends an acquire request, and applies the maximum hold time to the session.
+        """Sends an acquire request, which opens the session unless that is open.
 
-        The request waits up to `wait` seconds for the lock `name`.
+        The request waits up to `wait` seconds for the lock `name`. Returns the grant, and applies
+        its maximum hold time to the session.
         """
-        fields = dict(body)
-        if self.options.max_hold is not None:
-            fields["max_hold_ms"] = milliseconds(self.options.max_hold)
-        if wait > 0.0:
-            fields["wait_ms"] = math.ceil(wait * 1000)
-        request = session.post(path, fields, wait=wait, deadline=self._deadline)
-        mode = self.options.mode
-        response = await (session.wait_for(name, mode, request) if wait > 0.0 else request)
-        if (left_ms := response.body.get("hold_ends_in_ms")) is not None:
-            if wait > 0.0 and boot_time() > response.sent + _GRANT_AGE_MAX:
+        options = self.options
+        body["session"] = session.id
+        if options.max_hold is not None:
+            body["max_hold_ms"] = milliseconds(options.max_hold)
+        if not session.is_open:
+            body["open"] = self.sessions.settings(options.ttl, options.owner, options.lock_delay)
+        operation = Operation("POST", path, body, once=True, wait=wait)
+
+        try:
+            if session.is_open:
+                response = await _while_live(session, self._run(operation))
+            else:
+                response = await self._open(session, operation)
+            if response.status == 202:
+                self._watch_wait()
+                waiting = session.wait_for(name, lambda: self._poll(operation))
+                response = await _while_live(session, waiting)
+            is_old = wait > 0.0 and boot_time() > response.sent + _GRANT_AGE_MAX
+            if is_old and options.max_hold is not None:
                 # The client counts the remaining hold time from when it sent the request, so time
                 # spent waiting would shorten the lease locally. Ask again: the cluster responds
                 # immediately with the time that remains.
-                return await self._request(session, path, body)
+                operation.is_queued = False
+                response = await _while_live(session, self._run(operation))
+        except Refused as refused:
+            if session.opening is operation and refused.code in (*_NOT_FREE, "session_gone"):
+                session.opening = None
+            raise
+
+        if (left_ms := response.body.get("hold_ends_in_ms")) is not None:
             session.shorten(response.sent, left_ms, "the lease reached its maximum hold time")
         return response.body
+
+    async def _run(self, operation: Operation) -> Response:
+        return await self.sessions.cluster.run(operation, self._deadline)
+
+    async def _open(self, session: Session, operation: Operation) -> Response:
+        """Sends the request that opens the session, until it is granted or queued."""
+        session.opening = operation
+        # This is cheaper than `cancel_on`. Only closing the client can end the session now, so it
+        # does not matter if the caller cancels too.
+        assert self._acquiring is not None, "`acquire` runs in a task"
+        cancel = self._acquiring.cancel
+        session.lost._add(cancel)
+        try:
+            response = await self._run(operation)
+        except asyncio.CancelledError:
+            self.sessions.check_open()
+            raise
+        finally:
+            session.lost._remove(cancel)
+        self.sessions.start(session, response.sent, response.body["opened"])
+        return response
+
+    async def _poll(self, operation: Operation) -> Response:
+        """Resends a request that has joined the queue of a lock, until it has a result."""
+        limiter = _wait_limiter()
+        # Once the wait has timed out, the node responds immediately.
+        wait_end = time.monotonic() + operation.wait
+        has_permit = await limiter.acquire(lambda: wait_end - time.monotonic())
+        try:
+            operation.is_queued = True
+            while True:
+                next_poll = time.monotonic() + _POLL_INTERVAL
+                response = await self._run(operation)
+                if response.status != 202:
+                    return response
+                await asyncio.sleep(next_poll - time.monotonic())
+        finally:
+            if has_permit:
+                limiter.release()
 
     def _warn_of_deadlock(self) -> None:
         """Logs a warning if this thread or task is waiting for a lock that it already holds.
@@ -417,6 +449,10 @@ class Acquisition:
         loop = asyncio.get_running_loop()
         self.lost._add(lambda: loop.call_later(self.options.ttl, self.abandon))
 
+    def is_finished(self) -> bool:
+        """Returns whether `abandon` has nothing left to do. Can be called from any thread."""
+        return self._releasing is not None and not self._holds_mutex
+
     def abandon(self) -> None:
         """Cancels the wait or releases the lock in the background, and releases the mutex."""
         self.has_ended = True
@@ -449,34 +485,33 @@ class Acquisition:
         session = self._session
         if session is None or self._releasing is not None:
             return
-        if session.is_live_or_mark_lost() and (session.is_reusable or once_per_ms is not None):
-            # Detach first. Otherwise, a concurrent renewal could find that the lease is gone, and
-            # report the lock as lost.
-            session.detach()
-            self._releasing = create_detached_task(self._release(session, left, once_per_ms))
-            session.releasing = self._releasing
-        elif once_per_ms is None:
+        if once_per_ms is None:
             self._releasing = session.close()
+        elif session.is_live_or_mark_lost():
+            # A concurrent renewal could find that the lease is gone, and report the lock as lost.
+            self.sessions.renewer.remove(session)
+            session.is_held = session.was_held = False
+            session.lost = Notice()
+            self._releasing = create_detached_task(self._complete(session, left, once_per_ms))
+            session.releasing = self._releasing
         else:
             # The lock is already lost, so the once-per period cannot start. `_releasing` stays
             # `None`, which makes `_confirm_release` raise `LockLost`.
             session.close()
 
-    async def _release(self, session: Session, left: float, once_per_ms: Optional[int]) -> bool:
-        """Releases the leases one by one. Returns `False` if a lease had already ended."""
+    async def _complete(self, session: Session, left: float, once_per_ms: int) -> bool:
+        """Releases the leases with a period. Returns `False` if a lease had already ended."""
+        call = self.sessions.cluster.call
         try:
             for name, fence in self.fences.items():
-                body = {"fence": fence, "once_per_ms": once_per_ms}
-                await session.post(f"{path_of(name)}/release", body, timeout=left)
-        except Error as error:
-            closing = session.close()
-            code = error.code if isinstance(error, Refused) else None
-            if once_per_ms is None and code != "fence_stale":
-                return await closing
-            if code in ("fence_stale", "session_gone"):
+                body = {"session": session.id, "fence": fence, "once_per_ms": once_per_ms}
+                await call("POST", f"{path_of(name)}/release", body, once=True, timeout=left)
+        except Refused as refused:
+            if refused.code in ("fence_stale", "session_gone"):
                 return False
             raise
-        self.sessions.give_back(session)
+        finally:
+            session.close()
         return True
 
     async def _confirm_release(self, left: float) -> None:

@@ -20,6 +20,7 @@ import os
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Awaitable, Generator
 from concurrent.futures import CancelledError
 from contextlib import suppress
@@ -156,6 +157,16 @@ class _Thread:
         #: Pending logging calls. A second thread executes them, because a log handler can block and
         #: must not delay renewals.
         self.log_queue: Any = None
+        #: The functions that other threads have submitted, and whether the loop has been woken for
+        #: them. Waking it takes a system call, which concurrent callers share.
+        self.submitted: deque[Callable[[], object]] = deque()
+        self.is_woken = False
+
+    def run_submitted(self) -> None:
+        assert self.loop is not None, "the loop calls this method"
+        self.is_woken = False
+        while self.submitted:
+            self.loop.call_soon(self.submitted.popleft(), context=Context())
 
     def run(self) -> None:
         try:
@@ -223,7 +234,14 @@ def call_soon(function: Callable[[], object]) -> None:
         thread.ready.wait()
     if thread.loop is None:
         raise OSError(f"cannot start the client's background thread: {thread.ready.reason}")
-    thread.loop.call_soon_threadsafe(function, context=Context())
+    thread.submitted.append(function)
+    if not thread.is_woken:
+        try:
+            thread.is_woken = True
+            thread.loop.call_soon_threadsafe(thread.run_submitted, context=Context())
+        except BaseException:  # from a signal handler
+            thread.loop.call_soon_threadsafe(thread.run_submitted, context=Context())
+            raise
 
 
 class Call(Generic[T]):
@@ -292,16 +310,8 @@ def create_detached_task(coroutine: Awaitable[T]) -> "asyncio.Task[T]":
 
 async def completes_within(seconds: float, task: "asyncio.Future[Any]") -> bool:
     """Waits up to `seconds` for a task without canceling it. Returns whether it is done."""
-    while not task.done() and seconds > 0.0:
-        await asyncio.wait({task}, timeout=min(seconds, _TIMER_MAX))
-        seconds -= _TIMER_MAX
-    for _ in range(_GRACES_MAX):
-        started = time.monotonic()
-        if task.done() or (await asyncio.wait({task}, timeout=_GRACE))[0]:
-            return True
-        if time.monotonic() < started + _BLOCKED_AFTER:
-            break
-    return False
+    end = time.monotonic() + seconds
+    return await completes_in_time(lambda: end - time.monotonic(), task)
 
 
 async def completes_in_time(left: Callable[[], float], task: "asyncio.Future[Any]") -> bool:
@@ -310,32 +320,34 @@ async def completes_in_time(left: Callable[[], float], task: "asyncio.Future[Any
     `left` returns the remaining seconds. Thousands of callers can be waiting at once, so a timer
     callback checks `left`, and wakes the caller only when the time has really run out.
     """
+    if task.done():
+        return True
     loop = asyncio.get_running_loop()
-    wakeup = asyncio.Event()
+    wakeup = loop.create_future()
     timer: asyncio.TimerHandle
 
     def wake(_: object = None) -> None:
-        wakeup.set()
+        if not wakeup.done():
+            wakeup.set_result(None)
 
-    def check() -> None:
+    def check(graces: int, blocked_from: float) -> None:
         nonlocal timer
+        now = time.monotonic()
         if (seconds := left()) > 0.0:
-            timer = loop.call_later(min(seconds, _TIMER_MAX), check)
+            timer = loop.call_later(min(seconds, _TIMER_MAX), check, 0, 0.0)
+        elif graces < _GRACES_MAX and now >= blocked_from:
+            timer = loop.call_later(_GRACE, check, graces + 1, now + _BLOCKED_AFTER)
         else:
             wake()
 
-    while True:
-        timer = loop.call_later(min(left(), _TIMER_MAX), check)
-        task.add_done_callback(wake)
-        try:
-            await wakeup.wait()
-        finally:
-            timer.cancel()
-            task.remove_done_callback(wake)
-        # The timeout of 0 leaves only the grace period, during which `left` can grow again.
-        if await completes_within(0.0, task) or left() <= 0.0:
-            return task.done()
-        wakeup.clear()
+    timer = loop.call_later(min(left(), _TIMER_MAX), check, 0, 0.0)
+    task.add_done_callback(wake)
+    try:
+        await wakeup
+    finally:
+        timer.cancel()
+        task.remove_done_callback(wake)
+    return task.done()
 
 
 async def cancel_on(notice: Notice, coroutine: Awaitable[T]) -> Optional[T]:

@@ -1,25 +1,25 @@
 """Sends requests to the cluster, with retries and failover.
 
 Requests go to the Raft leader if it is known. After a failure, the same request is retried on the
-next node with exponential backoff, until its deadline. This module also limits the number of
-requests in flight, and rejects responses from a different cluster. Connections are managed by
-`_node`.
+next node with exponential backoff, until its deadline. This module also sends concurrent writes in
+batches, and rejects responses from a different cluster. Connections are managed by `_node`.
 """
 
 import asyncio
 import json
 import logging
 import math
+import os
 import random
 import re
 import ssl
 import time
-import uuid
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import Any, Callable, NamedTuple, Optional
+from typing import Any, NamedTuple, Optional
 
-from ._background import create_task, log, with_timeout
+from ._background import completes_in_time, create_task, log, with_timeout
+from ._batcher import ENTRY_BYTES_MAX, Batcher
 from ._clock import boot_time
 from ._errors import ClusterChanged, Refused, Unavailable
 from ._limiter import Limiter
@@ -34,37 +34,25 @@ ATTEMPT_TIMEOUT = 3.0
 # A node responds to a waiting request within this time, even if the lock is still not free. The
 # client must then send the request again.
 _WAIT_PER_ATTEMPT = 25.0
-# With a single endpoint, the client sends no probes, because a load balancer would pass them to
-# other nodes. Instead, it asks the node to confirm after this many seconds that a request is
-# queued.
+# A node confirms after at most this many seconds that a request has joined a lock's queue.
 _CONFIRM_WINDOW = 1
 # After errors with these statuses, the same request can succeed at another node.
 _CANNOT_SERVE = {502, 503, 504}
 # The HTTP status of the error code `limit`. The cluster does not store this rejection with the
 # idempotency key, so a retry with the same key can succeed.
 _STATUS_LIMIT = 429
-# The name of the rate limit. A rate-limited attempt has no effect, so its session remains reusable.
-# Replacing the session would only add another request.
-_RATE_LIMIT_NAME = "requests_per_second"
+# A deadline that is more than this many seconds away is as good as none.
+_DISTANT = 600.0
+_NOT_SENT = "not sent, because too many earlier requests are still in flight"
 _BACKOFF_MIN = 0.02
 _BACKOFF_MAX = 1.0
-# The delay before a waiting request is sent again after status 202. A node that is shutting down
-# returns 202 immediately, which would otherwise cause a busy loop.
-_QUEUED_DELAY = 0.05
 # Nodes send a heartbeat comment on each event stream every second. If a stream is silent for this
 # long, its node is paused or unreachable.
 _STREAM_IDLE_TIMEOUT = 4.0
 # How often the client checks that a node is responsive while requests are waiting there for a lock.
 _PROBE_INTERVAL = 1.0
-# The maximum number of concurrent requests that do not wait for a lock. Releases have a separate
-# limit.
-_IN_FLIGHT_MAX = 32
-# Ending a lock can take two requests: one to release the lock and one to close its session. These
-# requests therefore get twice as many permits, or they would pile up under overload.
-_RELEASES_IN_FLIGHT_MAX = 2 * _IN_FLIGHT_MAX
-# How long the limiter serves the newest request first after a caller has timed out or canceled.
-# Releases are always FIFO.
-_LIFO_TIME = 1.0
+# The maximum number of concurrent requests that can neither wait nor be batched, such as reads.
+_OTHERS_MAX = 32
 # OpenSSL's verification codes for a certificate that no trusted CA has signed.
 _UNKNOWN_ISSUER = {2, 7, 18, 19, 20, 21}
 # The error reasons with which different OpenSSL versions report a response that is not TLS.
@@ -78,7 +66,61 @@ class Request(NamedTuple):
     content: str = ""
 
 
-_PROBE = Request("GET", "/healthz", {})
+PROBE = Request("GET", "/healthz", {})
+
+
+#: Encodes JSON without spaces.
+to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+
+
+class Operation:
+    """A request of the API, with the state that lasts across its attempts.
+
+    `once` adds an idempotency key, so that a retried write takes effect only once. `wait` is how
+    long the request waits for a lock.
+    """
+
+    def __init__(
+        self,
+        method: str,
+        path: str,
+        body: Optional[dict[str, Any]] = None,
+        *,
+        once: bool = False,
+        wait: float = 0.0,
+    ) -> None:
+        self.method = method
+        self.path = path
+        self.content = "" if body is None else to_json(body)
+        # This client does not send `Lockring-Seen`, the header that makes the cluster reject a
+        # retry whose idempotency key it may have discarded. Executing such a retry again is
+        # harmless, because each acquisition has its own session.
+        self.key = os.urandom(16).hex() if once else None
+        self.wait = wait
+        #: Whether the request has joined the queue of a lock, and now waits there for its grant.
+        self.is_queued = False
+        #: The number of attempts that were sent and may have taken effect.
+        self.doubts = 0
+        #: The node of the current attempt, once that is about to be sent.
+        self.node: Optional[Node] = None
+
+    def is_batchable(self) -> bool:
+        is_write = self.method != "GET" and not self.path.startswith("/v1/rings/")
+        is_small = len(self.path) + len(self.content) <= ENTRY_BYTES_MAX
+        return is_write and is_small and not self.is_queued
+
+    def request(self) -> Request:
+        headers = {"idempotency-key": self.key} if self.key else {}
+        if self.path.endswith("/acquire"):
+            window = "" if self.is_queued else f", wait={_CONFIRM_WINDOW}"
+            headers["prefer"] = f"respond-async{window}"
+        return Request(self.method, self.path, headers, self.content)
+
+    def batch_entry(self) -> str:
+        key = f',"idempotency_key":"{self.key}"' if self.key else ""
+        body = f',"body":{self.content}' if self.content else ""
+        # The path is percent-encoded.
+        return f'{{"method":"{self.method}","path":"{self.path}"{key}{body}}}'
 
 
 class Response(NamedTuple):
@@ -107,9 +149,6 @@ class Deadline:
             return self._end - time.monotonic()
         return self._end + self._wait - time.monotonic()
 
-    def postpone(self, seconds: float) -> None:
-        self._end += seconds
-
 
 def describe(node: Node, error: BaseException) -> str:
     """Formats the error of an attempt, with advice if TLS seems to be misconfigured."""
@@ -129,10 +168,8 @@ class Cluster:
         self.nodes = [Node(url, settings.tls) for url in settings.urls]
         #: The node that receives the next request: the Raft leader, if it is known.
         self.preferred = self.nodes[0]
-        #: The number of requests that wait for a lock.
-        self.waits = 0
-        self._request_limiter = Limiter(_IN_FLIGHT_MAX, _LIFO_TIME)
-        self._release_limiter = Limiter(_RELEASES_IN_FLIGHT_MAX)
+        self._batcher = Batcher(self._send_batch)
+        self._others = Limiter(_OTHERS_MAX)
         # The `time.monotonic()` at which a request last received a final response.
         self._last_served = 0.0
         # The most recent failure since `_last_served`, and whether the outage has been logged.
@@ -146,42 +183,12 @@ class Cluster:
         body: Optional[dict[str, Any]] = None,
         *,
         once: bool = False,
-        wait: float = 0.0,
         timeout: Optional[float] = None,
         deadline: Optional[Deadline] = None,
-        on_retry: Callable[[], None] = lambda: None,
-        on_limit: Callable[[], None] = lambda: None,
     ) -> Response:
-        """Sends a request, and retries it on other nodes until there is a final response.
-
-        Raises `Refused` if the cluster rejects the request, and `Unavailable` at the deadline.
-
-        - `once`: adds an idempotency key, so that a retried write takes effect only once.
-        - `wait`: how long the request waits for a lock, in addition to `timeout`.
-        - `deadline`: when to stop retrying, instead of after `wait` plus `timeout`.
-        - `on_retry`: called before each retry, unless the attempt was rate limited.
-        - `on_limit`: called when a limit other than the rate limit rejects an attempt.
-        """
-        # This client does not send `Lockring-Seen`, the header that makes the cluster reject a
-        # retry whose idempotency key it may have discarded. Such a retry can therefore be executed
-        # a second time. This is harmless, because a session in which a request was retried is never
-        # reused.
-        headers = {"idempotency-key": uuid.uuid4().hex} if once else {}
-        if path.endswith("/acquire"):
-            headers["prefer"] = "respond-async"
-        request = Request(method, path, headers, "" if body is None else json.dumps(body))
-        if wait > 0.0:
-            self.waits += 1
-        try:
-            deadline = deadline or Deadline(self.settings, wait, timeout)
-            return await self._retry(request, wait, deadline, on_retry, on_limit)
-        except (asyncio.CancelledError, Unavailable):
-            if not wait:
-                self._limiter_for(request).record_abandoned()
-            raise
-        finally:
-            if wait > 0.0:
-                self.waits -= 1
+        """Like `run`, with a deadline of `timeout` seconds unless one is given."""
+        operation = Operation(method, path, body, once=once)
+        return await self.run(operation, deadline or Deadline(self.settings, 0.0, timeout))
 
     def served_since(self, started: float) -> float:
         """Returns the seconds from `started` to the cluster's latest final response, or 0.
@@ -191,58 +198,25 @@ class Cluster:
         """
         return max(0.0, self._last_served - started)
 
-    async def _retry(
-        self,
-        request: Request,
-        wait: float,
-        deadline: Deadline,
-        on_retry: Callable[[], None],
-        on_limit: Callable[[], None],
-    ) -> Response:
+    async def run(self, operation: Operation, deadline: Deadline) -> Response:
+        """Sends a request, and retries it on other nodes until there is a final response.
+
+        That includes status 202. Running the same operation again keeps its position in the lock's
+        queue. Raises `Refused` if the cluster rejects the request, and `Unavailable` at the
+        deadline.
+        """
         backoff = _BACKOFF_MIN
         # When to log the outage: the client's timeout after the first of a series of failures.
         warns_at = math.inf
-        limiter = self._limiter_for(request)
         # The last failure of each node.
         failures: dict[Node, str] = {}
-        window = _WAIT_PER_ATTEMPT
-        if wait > 0.0 and len(self.nodes) == 1:
-            window = _CONFIRM_WINDOW
-            request.headers["prefer"] = f"respond-async, wait={_CONFIRM_WINDOW}"
 
         while deadline.left() > 0.0:
-            node = self.preferred
             try:
-                if not wait and not await self._acquire_permit(limiter, deadline):
-                    failures.setdefault(
-                        node,
-                        f"{node.url}: not sent, because too many earlier requests are "
-                        "still in flight",
-                    )
-                    break
-                try:
-                    # The preferred node may have changed during the wait for a permit.
-                    node = self.preferred
-                    seconds = min(deadline.left(), ATTEMPT_TIMEOUT + min(wait, window))
-                    self.settings.refresh_token()
-                    response = await with_timeout(
-                        seconds, self.send(node, request, waits=wait > 0.0)
-                    )
-                finally:
-                    if not wait:
-                        limiter.release()
-
-                if response.status == 202:
-                    # The request is still queued. Resending it with the same idempotency key
-                    # preserves its position in the lock's queue.
-                    window = _WAIT_PER_ATTEMPT
-                    request.headers["prefer"] = "respond-async"
-                    warns_at = math.inf
-                    on_retry()
-                    await asyncio.sleep(_QUEUED_DELAY)
-                    continue
-
-                if response.status not in (*_CANNOT_SERVE, _STATUS_LIMIT):
+                response = await self._attempt(operation, deadline)
+                if response.body.get("certainty") == "no_effect":
+                    operation.doubts -= 1
+                if response.status not in _CANNOT_SERVE and response.status != _STATUS_LIMIT:
                     self._last_served = time.monotonic()
                     self._last_failure = ""
                     self._has_warned = False
@@ -250,20 +224,18 @@ class Cluster:
                         raise Refused(response.body)
                     return response
 
+                node = operation.node or self.preferred
                 failures[node] = describe(node, Refused(response.body))
                 if response.status != _STATUS_LIMIT:
                     self.avoid(node)
-                    on_retry()
-                elif response.body.get("limit") != _RATE_LIMIT_NAME:
-                    on_limit()
-                    on_retry()
             except FAILURES as error:
+                node = operation.node or self.preferred
                 # Keep an earlier error rather than a timeout. A timeout is uninformative, and the
                 # last attempt before the deadline often has almost no time.
                 if node not in failures or not isinstance(error, TimeoutError):
                     failures[node] = describe(node, error)
-                self.avoid(node)
-                on_retry()
+                if operation.node:
+                    self.avoid(node)
 
             self._last_failure = "; ".join(failures.values())
             warns_at = min(warns_at, time.monotonic() + self.settings.timeout)
@@ -279,23 +251,90 @@ class Cluster:
             or self._last_failure
             or "the timeout expired before the request was sent"
         )
-        raise Unavailable(f"the cluster is unavailable: {request.method} {request.path}: {reason}")
+        request = f"{operation.method} {operation.path}"
+        raise Unavailable(f"the cluster is unavailable: {request}: {reason}")
 
-    def _limiter_for(self, request: Request) -> Limiter:
-        is_release = request.method == "DELETE" or request.path.endswith("/release")
-        return self._release_limiter if is_release else self._request_limiter
+    async def _attempt(self, operation: Operation, deadline: Deadline) -> Response:
+        """Makes one attempt on the preferred node, either directly or in a batch."""
+        operation.node = None
+        batcher = self._batcher
+        if operation.is_queued:
+            return await self._attempt_directly(operation, deadline)
 
-    async def _acquire_permit(self, limiter: Limiter, deadline: Deadline) -> bool:
-        """Waits for a permit. Queueing does not use up the deadline while others are served."""
-        started = time.monotonic()
-        has_permit = await limiter.acquire(lambda: deadline.left() + self.served_since(started))
-        deadline.postpone(self.served_since(started))
-        return has_permit
+        if not operation.is_batchable():
+            if not await self._others.acquire(deadline.left):
+                raise TimeoutError(_NOT_SENT)
+            try:
+                return await self._attempt_directly(operation, deadline)
+            finally:
+                self._others.release()
+
+        if not batcher.is_busy():
+            batcher.unbatched += 1
+            try:
+                return await self._attempt_directly(operation, deadline)
+            finally:
+                batcher.unbatched -= 1
+
+        result: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        batcher.add((operation, result), is_release=operation.method == "DELETE")
+        try:
+            # A batch has its own timeout, so a distant deadline needs no timer.
+            if deadline.left() > _DISTANT or await completes_in_time(deadline.left, result):
+                return await result
+            raise TimeoutError("no response in time" if operation.node else _NOT_SENT)
+        finally:
+            result.cancel()
+            batcher.remove((operation, result))
+
+    async def _attempt_directly(self, operation: Operation, deadline: Deadline) -> Response:
+        operation.node = self.preferred
+        window = _WAIT_PER_ATTEMPT if operation.is_queued else _CONFIRM_WINDOW
+        seconds = min(deadline.left(), ATTEMPT_TIMEOUT + min(operation.wait, window))
+        self.settings.refresh_token()
+        sending = self.send(operation.node, operation.request(), operation=operation)
+        return await with_timeout(seconds, sending)
+
+    async def _send_batch(
+        self, entries: "list[tuple[Operation, asyncio.Future[Response]]]"
+    ) -> None:
+        node = self.preferred
+        entries = [entry for entry in entries if not entry[1].done()]
+        if not entries:
+            return
+        for operation, _ in entries:
+            operation.node = node
+            operation.doubts += 1
+        requests = ",".join([operation.batch_entry() for operation, _ in entries])
+        request = Request("POST", "/v1/batch", {}, f'{{"requests":[{requests}]}}')
+
+        try:
+            self.settings.refresh_token()
+            batch = await with_timeout(ATTEMPT_TIMEOUT, self.send(node, request))
+            for nth, (_, result) in enumerate(entries):
+                response = batch
+                if batch.status == 200:
+                    row = batch.body["responses"][nth]
+                    response = Response(row["status"], row["body"], batch.sent)
+                if not result.done():
+                    result.set_result(response)
+        except Exception as error:
+            self.avoid(node)
+            is_malformed = isinstance(error, (LookupError, TypeError))
+            failure = ValueError("the response does not match the batch") if is_malformed else error
+            for _, result in entries:
+                if not result.done():
+                    result.set_exception(failure)
 
     async def send(
-        self, node: Node, request: Request, *, pool: PoolName = "requests", waits: bool = False
+        self,
+        node: Node,
+        request: Request,
+        *,
+        pool: PoolName = "requests",
+        operation: Optional[Operation] = None,
     ) -> Response:
-        """Makes one attempt at a request on `node`. `waits` marks a wait for a lock."""
+        """Makes one attempt at a request on `node`."""
         if not self.settings.cluster_id:
             # Resolve all host names now, so that the first failover does not wait for DNS.
             for each in self.nodes:
@@ -303,7 +342,10 @@ class Cluster:
 
         connection = await node.connect(pool)
         try:
-            if waits and len(self.nodes) > 1:
+            if operation:
+                operation.doubts += 1
+            # A single endpoint may be a load balancer, which would pass the probes to other nodes.
+            if operation and operation.is_queued and len(self.nodes) > 1:
                 node.waiting.add(connection)
                 if node.probe_task is None or node.probe_task.done():
                     node.probe_task = create_task(self._probe_while_waiting(node))
@@ -311,7 +353,7 @@ class Cluster:
             sent = boot_time()
             fields = {**self.settings.headers, **headers}
             status, headers = await connection.request(method, path, fields, content)
-            body = b"" if status == 204 else await connection.read(headers)
+            body = await connection.read(headers)
         except BaseException:
             # Closing the connection tells the node that the client has stopped waiting.
             connection.close()
@@ -321,7 +363,7 @@ class Cluster:
         node.keep(pool, connection)
 
         # Accept any response to a probe, because a gateway may respond to `/healthz` itself.
-        if request is _PROBE:
+        if request is PROBE:
             return Response(status, {}, sent)
         self._check_cluster(node, status, headers, body)
 
@@ -422,7 +464,7 @@ class Cluster:
             if not node.waiting:
                 return
             try:
-                await with_timeout(ATTEMPT_TIMEOUT, self.send(node, _PROBE, pool="probes"))
+                await with_timeout(ATTEMPT_TIMEOUT, self.send(node, PROBE, pool="probes"))
             except FAILURES:
                 for connection in node.waiting:
                     connection.close()

@@ -1,30 +1,17 @@
 """Concurrency limiters for coroutines in the background thread."""
 
 import asyncio
-import math
 from collections import OrderedDict
 from typing import Callable
 
 from ._background import completes_in_time
-from ._clock import boot_time
-
-# Under overload, every nth permit still goes to the oldest caller, so that no caller starves.
-_OLDEST_EVERY = 4
 
 
 class Limiter:
-    """A semaphore whose callers queue for a permit. A caller's timeout can grow while it waits.
+    """A semaphore whose callers queue for a permit. A caller's timeout can grow while it waits."""
 
-    The queue is normally FIFO. After a caller times out or cancels, it is LIFO for `lifo_time`
-    seconds (adaptive LIFO): under overload, the oldest callers are about to time out, so serving
-    them first would waste every permit.
-    """
-
-    def __init__(self, permits: int, lifo_time: float = 0.0) -> None:
+    def __init__(self, permits: int) -> None:
         self.available = permits
-        self._lifo_time = lifo_time
-        self._lifo_until = -math.inf
-        self._grants = 0
         self._queue: OrderedDict[asyncio.Future[None], None] = OrderedDict()
 
     async def acquire(self, left: Callable[[], float]) -> bool:
@@ -48,22 +35,11 @@ class Limiter:
         finally:
             self._queue.pop(permit, None)
 
-    @property
-    def queue_length(self) -> int:
-        return len(self._queue)
-
-    def record_abandoned(self) -> None:
-        """Switches to LIFO because a caller timed out or canceled, queued or in flight."""
-        self._lifo_until = boot_time() + self._lifo_time
-
     def release(self) -> None:
         if not self._queue:
             self.available += 1
             return
-
-        self._grants += 1
-        is_lifo = boot_time() < self._lifo_until and self._grants % _OLDEST_EVERY != 0
-        permit, _ = self._queue.popitem(last=is_lifo)
+        permit, _ = self._queue.popitem(last=False)
         permit.set_result(None)
 
 

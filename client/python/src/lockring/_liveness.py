@@ -9,6 +9,7 @@ macOS, the locks are released when the TTL expires.
 The file format is specified in `docs/internals/client-specification.md`.
 """
 
+import asyncio
 import os
 import re
 import stat
@@ -24,6 +25,9 @@ except ImportError:  # Windows
 # A line contains a session ID of 32 hex characters and a newline.
 _LINE_BYTES = 33
 _READ_BYTES_MAX = 16 << 20
+# How many seconds a file is kept after its creation even if it lists no session, so that a caller
+# does not create one for each lock.
+_LIFETIME_MIN = 1.0
 # Positions in the result of `_read_stat`.
 _STATE, _FLAGS, _START_TIME = 0, 6, 19
 # The kernel sets this flag of a thread before it closes the thread's files.
@@ -46,9 +50,9 @@ def directory() -> Path:
     return path
 
 
-def find_dead(cluster: str) -> Iterator[tuple[Path, list[str]]]:
+def find_dead() -> Iterator[tuple[Path, list[str]]]:
     """Yields the path and the session IDs of each liveness file whose process has died."""
-    for path in directory().glob(f"{cluster}-*"):
+    for path in directory().glob("*-*"):
         # Skip `.new` files, which are still being created and may not be locked yet.
         if path.suffix:
             continue
@@ -120,7 +124,7 @@ def _read_stat(process: Path) -> list[bytes]:
 
 
 class LivenessFile:
-    """The liveness file of a client, which exists only while the client has sessions.
+    """The liveness file of a client, which is deleted when the client has no sessions.
 
     I/O errors are ignored: if the process crashes, a session that is not listed simply expires
     after its TTL.
@@ -133,12 +137,15 @@ class LivenessFile:
         self._lines: dict[str, int] = {}
         self._free: list[int] = []
         self._end = 0
+        self._is_young = False
 
     def add(self, cluster: str, session: str) -> None:
         self._forget_if_closed()
         with suppress(OSError):
             if self._descriptor is None:
                 self._descriptor = self._create(cluster)
+                self._is_young = True
+                asyncio.get_running_loop().call_later(_LIFETIME_MIN, self.delete_if_unused)
             offset = self._free.pop() if self._free else self._end
             self._lines[session] = offset
             self._end = max(self._end, offset + _LINE_BYTES)
@@ -152,7 +159,14 @@ class LivenessFile:
         self._free.append(offset)
         with suppress(OSError):
             os.pwrite(self._descriptor, b" " * (_LINE_BYTES - 1), offset)
-        if not self._lines:
+        if not (self._lines or self._is_young):
+            self.delete_if_unused()
+
+    def delete_if_unused(self) -> None:
+        """Deletes the file as soon as it lists no session."""
+        self._is_young = False
+        self._forget_if_closed()
+        if not self._lines and self._descriptor is not None:
             with suppress(OSError):
                 self._path.unlink()
             os.close(self._descriptor)

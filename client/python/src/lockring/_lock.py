@@ -105,6 +105,8 @@ class Lease:
             return
         if self._stays_held and not acquisition.has_ended:
             return call_soon(acquisition.on_collected)
+        if acquisition.is_finished():
+            return
 
         # Clean up in case an exception interrupted the acquisition or the exit from a `with` block,
         # which would leave the lock held with no handle to release it.

@@ -3,14 +3,13 @@
 Renewals are isolated from the client's other work, because a late renewal causes locks to be lost.
 
 - When a session is due, one request renews it together with all sessions that are due soon.
-- Renewals use a dedicated connection and bypass the concurrency limiter.
+- Renewals use a dedicated connection, and are never queued for a batch.
 - Requests are hedged: if a response is late, copies of the request follow in quick succession, each
   on a new connection. The first request stays open, because its response still extends the
   sessions, counting from when it was sent.
 """
 
 import asyncio
-import json
 import logging
 import math
 import random
@@ -20,7 +19,8 @@ from typing import Optional
 
 from ._background import completes_within, create_task, log, with_timeout
 from ._clock import boot_time
-from ._cluster import ATTEMPT_TIMEOUT, FAILURES, Cluster, Request, describe
+from ._cluster import ATTEMPT_TIMEOUT, FAILURES, PROBE, Cluster, Request, describe, to_json
+from ._durations import milliseconds
 from ._errors import Error, Refused
 from ._node import Node
 from ._session import Session
@@ -37,9 +37,14 @@ _TIMEOUT_DIVISOR = 6
 _BACKOFF_DIVISOR = 24
 _BACKOFF_MAX = 0.25
 # The maximum number of hedged requests for one late request. An attempt sends at most one for each
-# `_HEDGE_INTERVAL` in its timeout.
+# `_HEDGE_INTERVAL` in its timeout, and with multiple endpoints, one to each of the others.
 _HEDGES_MAX = 8
 _HEDGE_INTERVAL = 0.1
+# A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake, and
+# a node that resumes after a stall skips those of closed connections.
+_OPEN_HEDGES_MAX = 3
+# How long opening the first connection for renewals may take.
+_CONNECT_TIMEOUT = 1.0
 # How long an attempt that has timed out stays open for a late response.
 _LATE_RESPONSE_TIMEOUT = 30.0
 # Timers stop while the host is suspended, so the clock is checked at least this often.
@@ -57,6 +62,7 @@ class Renewer:
         self._attempts: set[asyncio.Task[None]] = set()
         self._timer: Optional[asyncio.TimerHandle] = None
         self._next_tick = math.inf
+        self._connecting: Optional[asyncio.Task[None]] = None
         self._is_failing = False
         # Whether the latest response arrived in time, and no request has been late since. Only then
         # is an attempt hedged, so that a cluster that is merely slow gets no additional load.
@@ -78,16 +84,27 @@ class Renewer:
             self._next_tick = at
             self._timer = asyncio.get_running_loop().call_later(seconds, self._tick)
 
-    async def connect(self, seconds: float) -> None:
-        """Opens the connection for renewals before the application gets its first lock.
+    def connect(self) -> "Optional[asyncio.Task[None]]":
+        """Starts to open the connection for renewals before the application gets its first lock.
 
         Connecting later could take too long if the protected work holds the GIL. This method also
-        sends a renewal, because a node soon closes a connection that has not carried a request.
+        sends a request, because a node soon closes a connection that has not carried one.
         """
-        node = self._cluster.preferred
-        if len(self._sessions) == 1 and not node.has_idle("renewals"):
+
+        async def connect() -> None:
+            probe = self._cluster.send(self._cluster.preferred, PROBE, pool="renewals")
             with suppress(*_FAILURES):
-                await with_timeout(seconds, self._renew(node, list(self._sessions)))
+                await with_timeout(_CONNECT_TIMEOUT, probe)
+            self._connecting = None
+
+        if not (self._sessions or self._connecting or self._connected_node()):
+            self._connecting = create_task(connect())
+        return self._connecting
+
+    def _connected_node(self) -> Optional[Node]:
+        """An established connection is preferred to a new connection to the Raft leader."""
+        nodes = (self._cluster.preferred, *self._cluster.nodes)
+        return next((node for node in nodes if node.has_idle("renewals")), None)
 
     async def renew_now(self) -> None:
         for batch in _batches(list(self._sessions)):
@@ -117,10 +134,11 @@ class Renewer:
     async def _attempt(self, sessions: list[Session]) -> None:
         """Sends a renewal, and hedges it if it is late. The first success cancels the rest."""
         nodes = self._cluster.nodes
-        node = self._cluster.preferred
+        node = self._connected_node() or self._cluster.preferred
         started = boot_time()
         timeout = _timeout_of(sessions)
-        hedges = min(_HEDGES_MAX, int(timeout / _HEDGE_INTERVAL)) if self._is_prompt else 0
+        hedges = min(_HEDGES_MAX, int(timeout / _HEDGE_INTERVAL), len(nodes) - 1 or _HEDGES_MAX)
+        hedges = hedges if self._is_prompt else 0
         succeeded: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         requests: list[asyncio.Task[None]] = []
 
@@ -145,6 +163,8 @@ class Renewer:
             for nth in range(1, hedges + 1):
                 if all(session.has_ended() for session in sessions):
                     return
+                if nth > _OPEN_HEDGES_MAX:
+                    requests[nth - _OPEN_HEDGES_MAX].cancel()
                 send(nodes[(nodes.index(node) + nth) % len(nodes)])
                 await asyncio.wait({succeeded}, timeout=timeout / hedges * random.uniform(0.5, 1.0))
                 if succeeded.done():
@@ -162,7 +182,8 @@ class Renewer:
     async def _renew(self, node: Node, sessions: list[Session]) -> None:
         started = boot_time()
         ids = [session.id for session in sessions]
-        content = json.dumps({"sessions": ids, "checks": [session.check() for session in sessions]})
+        checks = ",".join([session.check() for session in sessions])
+        content = f'{{"sessions":{to_json(ids)},"checks":[{checks}],"brief":true}}'
         request = Request("POST", "/v1/sessions/renew", {}, content)
         response = await self._cluster.send(node, request, pool="renewals")
         if response.status != 200:
@@ -170,12 +191,15 @@ class Renewer:
 
         self._is_prompt = boot_time() - started < _timeout_of(sessions)
         results = {result["session"]: result for result in response.body["sessions"]}
+        if len(results) + response.body["omitted"] != len(sessions):
+            raise ValueError("the response does not account for all sessions")
         failed = []
         for session in sessions:
-            if results[session.id].get("error"):
+            result = results.get(session.id) or {"expires_in_ms": milliseconds(session.ttl)}
+            if result.get("error"):
                 failed.append(session)
             else:
-                session.apply(response.sent, results[session.id])
+                session.apply(response.sent, result)
 
         if failed:
             self._retry(failed, f"{node.url}: {results[failed[0].id]['error']}")
@@ -189,7 +213,7 @@ class Renewer:
         for session in sessions:
             # Back off, to prevent a busy loop when attempts fail immediately.
             session.batch_from = now
-            session.due = now + min(session.settings.ttl / _BACKOFF_DIVISOR, _BACKOFF_MAX)
+            session.due = now + min(session.ttl / _BACKOFF_DIVISOR, _BACKOFF_MAX)
         self._schedule_tick_for(sessions)
         # Reread the token file, in case the renewal failed because the token was rotated.
         self._cluster.settings.refresh_token()
@@ -199,7 +223,7 @@ class Renewer:
 
 
 def _timeout_of(sessions: list[Session]) -> float:
-    shortest_ttl = min(session.settings.ttl for session in sessions)
+    shortest_ttl = min(session.ttl for session in sessions)
     return min(ATTEMPT_TIMEOUT, shortest_ttl / _TIMEOUT_DIVISOR)
 
 
@@ -208,7 +232,7 @@ def _batches(sessions: list[Session]) -> Iterator[list[Session]]:
     batch: list[Session] = []
     total = 0
     for session in sessions:
-        size = _SESSION_BYTES + len(json.dumps(session.check()))
+        size = _SESSION_BYTES + len(session.check())
         if batch and total + size > _REQUEST_BYTES_MAX:
             yield batch
             batch, total = [], 0

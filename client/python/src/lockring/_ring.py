@@ -24,7 +24,7 @@ from urllib.parse import quote
 from ._background import Notice, completes_within, run
 from ._durations import check_timeout
 from ._errors import Closed, Error, NotServed, Refused, SlotsLost, Stalled
-from ._session import Session, SessionKind, SessionSettings
+from ._session import Session
 from ._slots import SLOTS, Key, Slot, Slots, Table, slot_of
 
 if TYPE_CHECKING:
@@ -277,8 +277,7 @@ class Member:
 
     def _join(self) -> Session:
         """Joins the ring with a new session, waiting while the member's name is in use."""
-        settings = SessionSettings(self._ttl, self.name)
-        session = run(self._sessions.open(settings, kind=SessionKind.MEMBER))
+        session = run(self._sessions.open_member(self._ttl, self.name))
         body = {**self._settings, "session": session.id}
         try:
             while True:

@@ -5,11 +5,11 @@ import math
 import os
 from collections.abc import Awaitable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple, Optional
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
 
 from ._background import Notice, create_detached_task, create_task
 from ._clock import boot_time
-from ._cluster import Response
+from ._cluster import Operation, Response, to_json
 from ._errors import Refused
 
 if TYPE_CHECKING:
@@ -53,34 +53,25 @@ class _Awaited(NamedTuple):
     """A wait for a lock, which a renewal can end by setting `grant`."""
 
     lock: str
-    mode: Any
     grant: "asyncio.Future[Response]"
-
-
-class SessionSettings(NamedTuple):
-    ttl: float
-    owner: Optional[str]
-    lock_delay: float = 0.0
 
 
 class Session:
     """A session in the cluster, which the client renews until it is closed or lost.
 
-    A session serves one acquisition at a time, so if one of its leases ends, the whole session is
+    A session serves one acquisition, so if one of its leases ends, the whole session is
     treated as lost. Only the background thread manages a session. Other threads only check whether
     it is still valid.
     """
 
-    def __init__(
-        self, sessions: "Sessions", opened: Response, settings: SessionSettings, kind: SessionKind
-    ) -> None:
-        self.id = str(opened.body["session"])
-        self.settings = settings
-        #: Whether the session can go into the idle pool after the current acquisition.
-        self.is_reusable = False
-        #: Whether the session came from the idle pool, and no response to an acquire request has
-        #: shown since then that it still exists.
-        self.was_idle = False
+    def __init__(self, sessions: "Sessions", ttl: float, kind: SessionKind) -> None:
+        self.id = os.urandom(16).hex()
+        self.ttl = ttl
+        #: Whether a response has shown that the session was opened.
+        self.is_open = False
+        #: The acquire request that opens the session, unless its rejection has shown that there is
+        #: no session.
+        self.opening: Optional[Operation] = None
         #: The cause for which the cluster ended the session, if a response has reported one.
         self.cause: Optional[str] = None
         #: `renewed` is when the last successful renewal was sent, and `due` is when the next one is
@@ -90,88 +81,64 @@ class Session:
         #: When the latest renewal attempt started.
         self.attempted = -math.inf
         self.awaited: Optional[_Awaited] = None
-        #: The latest task that has released the session's leases one by one.
+        #: The task that releases the session's leases with a period.
         self.releasing: Optional[asyncio.Task[bool]] = None
         self._sessions = sessions
         self._kind = kind
         self._has_lapsed = False
         self._closing: Optional[asyncio.Task[bool]] = None
-        self._expires = -math.inf
-        #: The fencing token of each lease that the client knows of, by lock name.
-        self.fences: dict[str, int] = {}
-        # The highest fencing token of the earlier acquisitions. A late renewal, or a renewal after
-        # a restore, can report one of their leases as granted.
-        self._released = 0
-        self.detach()
-        # `expires_in_ms` can be less than the TTL: if the request was retried, the session may have
-        # existed since the first attempt.
-        self._extend(opened.sent, opened.body["expires_in_ms"])
-
-    def detach(self) -> None:
-        """Resets the state that belongs to one acquisition.
-
-        The previous acquisition keeps the old notices and dictionaries, so later events in this
-        session no longer affect it.
-        """
+        self._expires = math.inf
         #: Set when the session ends without `close`, or could not be renewed within its TTL.
         self.lost = Notice()
         self.revoked = Notice()
         #: Whether the application has received the leases, and has not asked to release them.
         self.is_held = False
-        self._released = max([self._released, *self.fences.values()])
-        self.fences = {}
+        #: Whether the application has ever received them.
+        self.was_held = False
+        #: The fencing token of each lease that the client knows of, by lock name.
+        self.fences: dict[str, int] = {}
         #: The indexes of the leases that have exactly one permit.
         self.indexes: dict[str, int] = {}
-        # Revocations of leases that the client does not know of. Either the grant is still in
-        # flight, or the lease belonged to an earlier acquisition.
-        self._revocations: list[tuple[float, dict[str, Any]]] = []
         self._hard_deadline = _HardDeadline(math.inf, "")
+        # The cached result of `check`.
+        self._check = ""
 
-    async def post(self, path: str, body: dict[str, Any], **times: Any) -> Response:
-        """Sends a write in this session, with an idempotency key."""
+    def start(self, sent: float, left_ms: float) -> None:
+        """Sets the first deadline. Less than the TTL is left after a wait or a retry."""
+        self.is_open = True
+        self._extend(sent, left_ms)
 
-        def on_retry() -> None:
-            # The earlier attempt could still arrive during the next acquisition, so the session
-            # must not be reused.
-            self.is_reusable = False
-
-        fields = {**body, "session": self.id}
-        return await self._sessions.cluster.call(
-            "POST", path, fields, once=True, on_retry=on_retry, **times
-        )
-
-    async def wait_for(self, lock: str, mode: Any, request: Awaitable[Response]) -> Response:
+    async def wait_for(self, lock: str, poll: Callable[[], Awaitable[Response]]) -> Response:
         """Returns the response to a waiting request, or the grant if a renewal reports it first.
 
         The request may be stuck at a frozen node, which the health probes cannot detect behind a
-        load balancer.
+        load balancer, or get no file descriptor.
         """
-        task = create_task(request)
+        task = create_task(poll())
         grant: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        awaited = self.awaited = _Awaited(lock, mode, grant)
+        self.awaited, self._check = _Awaited(lock, grant), ""
         try:
             await asyncio.wait({task, grant}, return_when=asyncio.FIRST_COMPLETED)
             return (task if task.done() else grant).result()
         finally:
-            if self.awaited is awaited:
-                self.awaited = None
-            if task.cancel():
-                self.is_reusable = False
+            self.awaited, self._check = None, ""
+            task.cancel()
 
-    def check(self) -> dict[str, Any]:
-        """Returns the leases that the next renewal looks up, in the format of the request."""
-        held = [{"lock": lock, "fence": fence} for lock, fence in self.fences.items()]
-        return {"held": held, "awaited": self.awaited.lock} if self.awaited else {"held": held}
+    def check(self) -> str:
+        """Returns the leases that the next renewal looks up, in the JSON of the request."""
+        if not self._check:
+            held = [{"lock": lock, "fence": fence} for lock, fence in self.fences.items()]
+            awaited = {"awaited": self.awaited.lock} if self.awaited else {}
+            self._check = to_json({"held": held, **awaited})
+        return self._check
 
     def add(self, leases: list[dict[str, Any]]) -> None:
         """Records the leases from the response to an acquire request."""
+        self._check = ""
         for lease in leases:
-            if lease["fence"] <= self._released:
-                self.lose("a restore brought back a lease that had been released")
             self.fences[lease["lock"]] = lease["fence"]
             if lease.get("index") is not None:
                 self.indexes[lease["lock"]] = lease["index"]
-        self._apply_revocations()
 
     def remaining(self) -> float:
         """Returns how many seconds the session is guaranteed to last without another renewal."""
@@ -210,7 +177,6 @@ class Session:
     def lose(self, reason: str) -> None:
         if not self.has_ended():
             self._sessions.renewer.remove(self)
-            self.is_reusable = False
             self.lost._set(reason)
 
     def shorten(self, sent: float, left_ms: float, reason: str) -> None:
@@ -220,40 +186,25 @@ class Session:
         self._sessions.renewer.schedule_tick(self.next_check())
 
     def apply(self, sent: float, result: dict[str, Any]) -> None:
-        """Applies this session's entry in the response to a renewal.
-
-        In a reused session, the renewal may have been sent during an earlier acquisition.
-        """
+        """Applies this session's entry in the response to a renewal."""
         if not self.is_live_or_mark_lost():
             return
         if result.get("cause"):
             self.cause = result["cause"]
             return self.lose(f"the session ended: {result['cause']}")
-        if any(fence in self.fences.values() for fence in result.get("missing", [])):
+        if result.get("missing"):
             return self.lose(
                 "the lease no longer exists, for example because an operator broke the lock"
             )
-        self._revocations += [(sent, lease) for lease in result.get("revoked", [])]
-        self._apply_revocations()
+        # The grant of a revoked lease may still be in flight.
+        for lease in result.get("revoked", ()):
+            self.shorten(sent, lease["ends_in_ms"], f"the lease was revoked: {lease['reason']}")
+            self.revoked._set(lease["reason"])
         if sent > self.renewed:
             self._extend(sent, result["expires_in_ms"])
         awaited, granted = self.awaited, result.get("granted")
-        if (
-            awaited
-            and granted
-            # A restore can bring back a lease or a queued request of an earlier acquisition.
-            and (granted["lock"], granted["mode"]) == (awaited.lock, awaited.mode)
-            and granted["fence"] > self._released
-        ):
-            self.awaited = None
+        if awaited and granted and granted["lock"] == awaited.lock and not awaited.grant.done():
             awaited.grant.set_result(Response(200, granted, sent))
-
-    def _apply_revocations(self) -> None:
-        for sent, lease in list(self._revocations):
-            if self.fences.get(lease["lock"]) == lease["fence"]:
-                self._revocations.remove((sent, lease))
-                self.shorten(sent, lease["ends_in_ms"], f"the lease was revoked: {lease['reason']}")
-                self.revoked._set(lease["reason"])
 
     def close(self) -> "asyncio.Task[bool]":
         """Closes the session, which releases its locks and cancels its queued requests.
@@ -265,13 +216,15 @@ class Session:
             self.is_held = False
             # Without this parameter, the cluster would treat a loss as a normal release and skip
             # the lock delay.
-            query = "?gave_up=true" if self.fences and not self.is_live_or_mark_lost() else ""
+            query = "?gave_up=true" if self.was_held and not self.is_live_or_mark_lost() else ""
             self._closing = create_detached_task(self._delete(query))
             self._sessions.renewer.remove(self)
         return self._closing
 
     async def _delete(self, query: str) -> bool:
         try:
+            if self._kind is SessionKind.LOCK and not (self.opening and self.opening.doubts):
+                return True
             path = f"/v1/sessions/{self.id}{query}"
             response = await self._sessions.cluster.call(
                 "DELETE", path, once=True, timeout=_CLOSE_TIMEOUT

@@ -1,4 +1,4 @@
-"""The sessions of a client in one process: opening, pooling and closing them."""
+"""The sessions of a client in one process: opening and closing them."""
 
 import asyncio
 import atexit
@@ -6,25 +6,20 @@ import logging
 import os
 import weakref
 from contextlib import suppress
-from typing import Optional
+from typing import Any, Optional
 
 from ._background import Notice, call_soon, cancel_on, completes_within, create_task, log
-from ._cluster import Cluster, Deadline
+from ._batcher import ENTRIES_MAX
+from ._cluster import Cluster
 from ._durations import milliseconds
 from ._errors import Closed, Error, Refused
 from ._liveness import LivenessFile, find_dead
 from ._renewer import Renewer
-from ._session import Session, SessionKind, SessionSettings
+from ._session import Session, SessionKind
 from ._settings import Settings
 
-# The timeout for each of two preparations before the first session is used: reporting dead
-# processes, and opening the connection for renewals.
-_PREPARE_TIMEOUT = 1.0
-# The maximum number of concurrent death reports. It is below the limit for requests in flight, so
-# that other requests still get permits.
-_REPORTS_MAX = 16
-# How long a session stays in the idle pool before it is closed.
-_IDLE_TIMEOUT = 1.0
+# How long the first acquisitions wait for dead processes to be reported, in seconds.
+_REPORT_TIMEOUT = 1.0
 # The default owner label truncates the host name, because labels are limited to 128 bytes.
 _HOST_CHARS_MAX = 100
 _CLOSED_MESSAGE = "the client is closed"
@@ -43,38 +38,53 @@ class Sessions:
         self.closed = Notice()
         # The sessions that may still exist in the cluster.
         self._open: set[Session] = set()
-        # The idle pool: sessions that no acquisition is using, each with the timer that closes it.
-        self._idle: dict[SessionSettings, dict[Session, asyncio.TimerHandle]] = {}
+        self._default_owner = _default_owner()
         self._liveness = LivenessFile()
-        # The task that reports dead processes. It starts when the first session is opened.
-        self._death_scan: Optional[asyncio.Task[None]] = None
+        # The task that reports dead processes. It starts before the first session is opened.
+        self._death_scan: Optional[asyncio.Task[bool]] = None
 
     def check_open(self) -> None:
         if self.closed.is_set():
             raise Closed(_CLOSED_MESSAGE)
 
-    async def open(
-        self,
-        settings: SessionSettings,
-        *,
-        kind: SessionKind = SessionKind.LOCK,
-        deadline: Optional[Deadline] = None,
-    ) -> Session:
-        """Opens a session in the cluster and starts renewing it."""
-        _instances.add(self)
-        ttl, owner, lock_delay = settings
-        owner = _default_owner() if owner is None else owner
+    def settings(self, ttl: float, owner: Optional[str], lock_delay: float) -> dict[str, Any]:
+        """Returns the settings of a new session, in the format of a request."""
+        owner = self._default_owner if owner is None else owner
         times = {"ttl_ms": milliseconds(ttl), "lock_delay_ms": milliseconds(lock_delay)}
-        body = {**times, "owner": owner}
+        return {**times, "owner": owner}
 
+    async def create(self, ttl: float, kind: SessionKind = SessionKind.LOCK) -> Session:
+        """Returns a session that a request has yet to open. The caller must close it."""
+        # Report dead processes first, so that an application that restarts after a crash can
+        # reacquire its locks without waiting for the TTL.
+        if self._death_scan is None:
+            _instances.add(self)
+            scan = create_task(self._report_deaths())
+            self._death_scan = create_task(completes_within(_REPORT_TIMEOUT, scan))
+        if not self._death_scan.done():
+            await asyncio.shield(self._death_scan)
+
+        self.check_open()
+        session = Session(self, ttl, kind)
+        self._open.add(session)
+        return session
+
+    def start(self, session: Session, sent: float, opened: dict[str, Any]) -> None:
+        """Starts to renew a session, which a request has opened that was sent at `sent`."""
+        session.start(sent, opened["expires_in_ms"])
+        if not session.has_ended():
+            self.renewer.add(session)
+            self._liveness.add(self.cluster.settings.cluster_id, session.id)
+
+    async def open_member(self, ttl: float, owner: str) -> Session:
+        """Opens the session of a ring member, and starts to renew it."""
+        body = self.settings(ttl, owner, 0.0)
+        self.renewer.connect()
         # `cancel_on` returns `None` if the client is closed, and `check_open` then raises.
         opened = None
         while opened is None:
             self.check_open()
-            # Idle sessions count toward the access token's quota, so close them if a limit is hit.
-            call = self.cluster.call(
-                "POST", "/v1/sessions", body, once=True, deadline=deadline, on_limit=self.close_idle
-            )
+            call = self.cluster.call("POST", "/v1/sessions", body, once=True)
             try:
                 opened = await cancel_on(self.closed, call)
             except Refused as refused:
@@ -83,56 +93,9 @@ class Sessions:
                 if refused.code != "session_gone":
                     raise
 
-        session = Session(self, opened, settings, kind)
-        self._open.add(session)
-        self.renewer.add(session)
-        self._liveness.add(self.cluster.settings.cluster_id, session.id)
-
-        try:
-            # Report dead processes first, so that an application that restarts after a crash can
-            # reacquire its locks without waiting for the TTL.
-            if self._death_scan is None:
-                self._death_scan = create_task(self._report_deaths())
-            await completes_within(min(_PREPARE_TIMEOUT, ttl / 4), self._death_scan)
-            await self.renewer.connect(min(_PREPARE_TIMEOUT, ttl / 4))
-            self.check_open()
-        except BaseException:
-            session.close()
-            raise
-        return session
-
-    def give_back(self, session: Session) -> None:
-        """Puts a session into the idle pool if it is reusable, and otherwise closes it.
-
-        See "Session reuse" in `docs/internals/client-specification.md`.
-        """
-        if session.is_reusable and session.is_live_or_mark_lost() and not self.closed.is_set():
-            loop = asyncio.get_running_loop()
-            timer = loop.call_later(_IDLE_TIMEOUT, lambda: self._remove_idle(session).close())
-            self._idle.setdefault(session.settings, {})[session] = timer
-        else:
-            session.close()
-
-    def take_idle(self, settings: SessionSettings) -> Optional[Session]:
-        """Takes an idle session that has at least half of its TTL left, if there is one."""
-        while settings in self._idle:
-            # Take the most recently used session, so that surplus sessions stay idle and are
-            # closed.
-            session = self._remove_idle(next(reversed(self._idle[settings])))
-            if session.remaining() >= settings.ttl / 2:
-                session.was_idle = True
-                return session
-            session.close()
-        return None
-
-    def close_idle(self) -> None:
-        for session in [session for idle in self._idle.values() for session in idle]:
-            self._remove_idle(session).close()
-
-    def _remove_idle(self, session: Session) -> Session:
-        self._idle[session.settings].pop(session).cancel()
-        if not self._idle[session.settings]:
-            del self._idle[session.settings]
+        session = await self.create(ttl, SessionKind.MEMBER)
+        session.id = str(opened.body["session"])
+        self.start(session, opened.sent, opened.body)
         return session
 
     def forget(self, session: Session) -> None:
@@ -147,6 +110,11 @@ class Sessions:
         the requests continue in the background.
         """
         self.closed._set(_CLOSED_MESSAGE)
+        # Stop the requests that open sessions. Only then is it known whether they were sent.
+        for session in [session for session in self._open if not session.is_open]:
+            session.lose(_CLOSED_MESSAGE)
+        await asyncio.sleep(0)
+
         closing = []
         for session in list(self._open):
             if session.is_held:
@@ -174,6 +142,7 @@ class Sessions:
             )
             log(logging.WARNING, text)
 
+        self._liveness.delete_if_unused()
         for node in self.cluster.nodes:
             node.close_idle()
 
@@ -184,12 +153,22 @@ class Sessions:
         report fails, the liveness file remains, so that another process can retry.
         """
         with suppress(OSError):
-            for path, session_ids in find_dead(self.cluster.settings.cluster_id):
+            for path, session_ids in find_dead():
+                # Learning the cluster ID costs a round trip, so ask only if there are sessions.
+                if session_ids and not path.name.startswith(f"{await self._cluster_id()}-"):
+                    continue
                 with suppress(Error):
-                    for first in range(0, len(session_ids), _REPORTS_MAX):
-                        chunk = session_ids[first : first + _REPORTS_MAX]
+                    for first in range(0, len(session_ids), ENTRIES_MAX):
+                        chunk = session_ids[first : first + ENTRIES_MAX]
                         await asyncio.gather(*map(self._report_death, chunk))
                     path.unlink(missing_ok=True)
+
+    async def _cluster_id(self) -> str:
+        """Returns the cluster ID, which every response of a node reveals."""
+        if not self.cluster.settings.cluster_id:
+            with suppress(Error):
+                await self.cluster.call("GET", f"/v1/sessions/{0:032}")
+        return self.cluster.settings.cluster_id
 
     async def _report_death(self, session_id: str) -> None:
         try:
@@ -216,11 +195,11 @@ async def renew_all() -> None:
 
 
 @atexit.register
-def _close_idle_at_exit() -> None:
+def _delete_files_at_exit() -> None:
     # `atexit` handlers run in reverse order, so this one runs before the handler in `_background`,
-    # which waits for the close requests.
+    # which waits for the background thread.
     for sessions in _instances_in_this_process():
-        call_soon(sessions.close_idle)
+        call_soon(sessions._liveness.delete_if_unused)
 
 
 def _default_owner() -> str:
