@@ -3,7 +3,6 @@ package io.github.lockring;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.DAYS;
-import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import java.time.Duration;
@@ -14,8 +13,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
 
 /**
- * Acquires the locks of one {@link LockRequest}: opens or reuses a session, and then requests the
- * locks in that session.
+ * Acquires the locks of one {@link LockRequest}, in a session that the first request opens.
  *
  * <p>The acquisition is a chain of asynchronous steps. Only one step runs at a time, and each step
  * starts the next. If the session ends before all locks are granted, the acquisition starts over
@@ -51,18 +49,7 @@ final class Acquisition {
   private volatile Session session;
   private volatile RefusedException lastRefusal;
 
-  /** Whether the current session came from the idle pool. */
-  private boolean isReused;
-
   private int restarts;
-
-  /**
-   * Whether the session came from the idle pool, and no response has shown since that it is still
-   * alive. Such a session first tries the lock without waiting. If a waiting request found the
-   * session gone, the client could not tell whether the session had ended while it was idle or an
-   * operator had cancelled the wait.
-   */
-  private boolean wasIdle;
 
   Acquisition(Cluster cluster, Sessions sessions, LockRequest request, Duration ttl, long wait) {
     this.cluster = cluster;
@@ -80,9 +67,7 @@ final class Acquisition {
             sessions.discard(session);
           }
         });
-    var idle = sessions.reuse(settings);
-    isReused = idle.isPresent();
-    idle.ifPresentOrElse(this::acquireIn, this::open);
+    open();
   }
 
   /** Undoes the acquisition, even if it has just succeeded. */
@@ -97,19 +82,14 @@ final class Acquisition {
   }
 
   private void open() {
-    then(sessions.open(settings, deadline, result), this::acquireIn);
-  }
-
-  private void acquireIn(Session opened) {
-    session = opened;
-    wasIdle = isReused;
+    session = sessions.create(settings);
     if (result.isDone()) {
-      sessions.discard(opened);
+      sessions.discard(session);
     } else if (names.size() == 1) {
       acquireNext();
     } else {
-      session.isReusable = false;
-      then(acquire(request.forAll(session.id)), isGranted -> proceed(isGranted, this::acquireNext));
+      var http = request.forAll(sessions.fieldsOf(session));
+      then(acquire(http), isGranted -> proceed(isGranted, this::acquireNext));
     }
   }
 
@@ -120,11 +100,14 @@ final class Acquisition {
   private void acquireNext() {
     if (session.fences().size() == names.size()) {
       finish();
-    } else if (!wasIdle && waitLeft() > 0 && cluster.waitLimiter.tryAcquire()) {
-      waitInQueue();
-    } else {
-      then(acquire(requestForNext(0)), isGranted -> proceed(isGranted, this::waitForPermit));
+      return;
     }
+    // Round up, so that the wait does not time out just before the deadline.
+    long waitMillis = Math.min(NANOSECONDS.toMillis(waitLeft() + 999_999), WAIT_MS_MAX);
+    var http = request.forOne(sessions.fieldsOf(session), nextName(), waitMillis);
+    // The cluster ends a wait after WAIT_MS_MAX, so the caller may still have time left.
+    Runnable again = () -> Threads.after(Call.backoff(0), this::acquireNext);
+    then(acquire(http), isGranted -> proceed(isGranted, again));
   }
 
   /**
@@ -132,72 +115,39 @@ final class Acquisition {
    * the lock was not free and there is time left, and otherwise completes with an empty result.
    */
   private void proceed(boolean isGranted, Runnable waitLonger) {
-    wasIdle = false;
     if (isGranted) {
       acquireNext();
     } else if (waitLeft() > 0) {
       waitLonger.run();
     } else {
-      sessions.giveBack(session);
+      sessions.discard(session);
       result.complete(Optional.empty());
     }
-  }
-
-  /**
-   * Waits in the queue of the next lock. The caller must hold a permit of the wait limiter, which
-   * is released when the request completes. The cluster ends a wait early if its connection breaks,
-   * so the request is retried as long as the caller has time left.
-   */
-  private void waitInQueue() {
-    // Round up, so that the wait does not time out just before the deadline.
-    var http = requestForNext(Math.min(NANOSECONDS.toMillis(waitLeft()) + 1, WAIT_MS_MAX));
-    var response = call(http).startWaiting();
-    session.awaitGrant(nextName(), request.mode(), response);
-    response.whenComplete((value, error) -> cluster.waitLimiter.release());
-    Runnable again = () -> Threads.after(Call.backoff(0), this::acquireNext);
-    then(outcome(http, response), isGranted -> proceed(isGranted, again));
-  }
-
-  /**
-   * Waits for a permit of the wait limiter, and periodically tries the lock without queueing in the
-   * meantime. Waiting only for a permit could deadlock, because the calls that hold the permits may
-   * be waiting for a lock that this caller holds.
-   */
-  private void waitForPermit() {
-    var permit = cluster.waitLimiter.acquire();
-    // Poll less often as more calls wait, which bounds the total polling rate.
-    long delay = MILLISECONDS.toNanos(1_000 + 10L * cluster.waitLimiter.queueLength());
-    Threads.unlessDone(permit, Math.min(delay, waitLeft()), () -> permit.complete(false));
-    then(
-        session.whileValid(permit),
-        hasPermit -> {
-          if (hasPermit) {
-            waitInQueue();
-          } else {
-            acquireNext();
-          }
-        });
-  }
-
-  private Request requestForNext(long waitMillis) {
-    return request.forOne(session.id, nextName(), waitMillis);
   }
 
   private String nextName() {
     return names.get(session.fences().size());
   }
 
-  private CompletableFuture<Boolean> acquire(Request http) {
-    return outcome(http, call(http).start(cluster.requestLimiter));
-  }
-
   /**
-   * Records the response to an acquire request. The future completes with true if the request was
-   * granted, and with false if the lock was not free.
+   * Sends an acquire request, and records its result. The future completes with true if the request
+   * was granted, and with false if the lock was not free.
    */
-  private CompletableFuture<Boolean> outcome(Request http, CompletableFuture<Response> response) {
-    return session
-        .whileValid(response)
+  private CompletableFuture<Boolean> acquire(Request http) {
+    boolean opens = !session.isOpen();
+    var call = call(http);
+    if (opens) {
+      session.mayExist = call::mayHaveEffect;
+    }
+    session.whileValid(call.result);
+    return call.start()
+        .thenCompose(
+            response -> {
+              if (opens) {
+                session.opened(response);
+              }
+              return response.status() == 202 ? waitInQueue(http) : completedFuture(response);
+            })
         .thenCompose(grant -> withFullHoldTime(http, grant))
         .thenAccept(session::granted)
         .thenApply(done -> true)
@@ -205,18 +155,34 @@ final class Acquisition {
             error -> {
               if (Futures.cause(error) instanceof RefusedException e) {
                 lastRefusal = e;
-              }
-              if (RefusedException.hasCode(error, "held", "delayed")) {
-                return completedFuture(false);
-              }
-              if (Futures.cause(error) instanceof RefusedException e) {
                 session.cause = e.sessionEnd;
               }
-              session.isReusable = false;
-              return RefusedException.hasCode(error, "wait_timeout")
-                  ? completedFuture(false)
-                  : failedFuture(error);
+              boolean isNotFree =
+                  RefusedException.hasCode(error, "held", "delayed", "wait_timeout");
+              if (opens && (isNotFree || RefusedException.hasCode(error, "session_gone"))) {
+                session.mayExist = () -> false;
+              }
+              return isNotFree ? completedFuture(false) : failedFuture(error);
             });
+  }
+
+  /** Resends a request that has joined the queue of the next lock, until it has a result. */
+  private CompletableFuture<Response> waitInQueue(Request http) {
+    var call = call(http);
+    session.awaitGrant(nextName(), call.result);
+    var permit = cluster.waitLimiter.acquire();
+    // Once the wait has timed out, the node responds immediately.
+    Threads.unlessDone(permit, waitLeft(), () -> permit.complete(false));
+    session
+        .whileValid(call.result)
+        .whenComplete(
+            (response, error) -> {
+              if (!permit.complete(false) && permit.join()) {
+                Threads.after(0, cluster.waitLimiter::release);
+              }
+            });
+    permit.thenRun(call::startWaiting);
+    return call.result;
   }
 
   /**
@@ -229,13 +195,12 @@ final class Acquisition {
     long tookMillis = NANOSECONDS.toMillis(Clock.now() - grant.sent());
     var hold = Response.optional(grant.body(), "hold_ends_in_ms");
     return hold.isPresent() && tookMillis > hold.get().getAsLong() / 100
-        ? session.whileValid(call(http).start(cluster.requestLimiter))
+        ? session.whileValid(call(http).start())
         : completedFuture(grant);
   }
 
   private Call call(Request http) {
-    var current = session;
-    return Call.until(cluster, http, deadline).onRetry(error -> current.isReusable = false);
+    return Call.until(cluster, http, deadline);
   }
 
   private void finish() {
@@ -263,9 +228,6 @@ final class Acquisition {
       restart(session.loss());
     } else if (error instanceof RefusedException e && e.hasEnded()) {
       restart(e.getMessage());
-    } else if (error instanceof RefusedException && isReused) {
-      sessions.closeIdle(); // The idle sessions may belong to a previous access token.
-      restart(error.getMessage());
     } else {
       result.completeExceptionally(error);
     }
@@ -277,10 +239,7 @@ final class Acquisition {
       return;
     }
 
-    if (session != null) {
-      sessions.discard(session);
-    }
-    isReused = false;
+    sessions.discard(session);
     restarts++;
     if (restarts > RESTARTS_MAX) {
       String message =
@@ -301,15 +260,14 @@ final class Acquisition {
    * that the operator has cancelled.
    */
   private void reopen() {
-    if (session == null || request.isCampaign) {
+    if (request.isCampaign) {
       open();
       return;
     }
 
-    var close = call(Request.delete("/v1/sessions/" + session.id)).unlessDone(result);
-    close
-        .start(cluster.requestLimiter)
-        .whenComplete((response, error) -> onOldSessionClosed(error));
+    var close = call(Request.delete("/v1/sessions/" + session.id)).start();
+    close.whenComplete((response, error) -> onOldSessionClosed(error));
+    result.whenComplete((granted, error) -> close.cancel(false));
   }
 
   private void onOldSessionClosed(Throwable error) {
@@ -334,10 +292,7 @@ final class Acquisition {
 
   /** Returns whether an operator has cancelled the wait by terminating its session. */
   private boolean isCancelled() {
-    if (session == null || wasIdle || request.isCampaign) {
-      return false;
-    }
-    return session.cause.equals("ended_by_operator");
+    return !request.isCampaign && session.cause.equals("ended_by_operator");
   }
 
   private long waitLeft() {

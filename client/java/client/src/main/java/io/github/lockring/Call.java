@@ -3,14 +3,16 @@ package io.github.lockring;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import java.net.ConnectException;
+import java.net.http.HttpConnectTimeoutException;
 import java.security.cert.CertPathBuilderException;
-import java.net.http.HttpRequest;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.function.Consumer;
+import java.util.concurrent.atomic.AtomicInteger;
 import javax.net.ssl.SSLException;
+import javax.net.ssl.SSLHandshakeException;
 
 /**
  * Sends one request, and retries it with failover to other nodes until there is a final response or
@@ -27,30 +29,30 @@ final class Call {
    */
   private static final long WAIT_TIMEOUT = SECONDS.toNanos(30);
 
-  /**
-   * With a single endpoint, the client sends no probes, because a load balancer would pass them to
-   * other nodes. Instead, it asks the node to confirm after this time that a request is queued.
-   */
+  /** A node confirms after at most this time that a request has joined a lock's queue. */
   private static final long CONFIRM_SECONDS = 1;
 
   private static final long BACKOFF_MILLIS_MIN = 20;
   private static final int DOUBLINGS_MAX = 5;
 
+  final Request request;
+
+  /** The final response. Unless the call was started as waiting, that includes status 202. */
+  final CompletableFuture<Response> result = new CompletableFuture<>();
+
   private final Cluster cluster;
-  private final Request request;
   private final long wait;
-  private final CompletableFuture<Response> result = new CompletableFuture<>();
   private final Map<Node, Throwable> failures = new ConcurrentHashMap<>();
-  private Consumer<Throwable> onRetry = error -> {};
-  private CompletableFuture<?> caller = result;
+  private final long started = Clock.now();
+
+  /** The number of attempts that were sent and may have taken effect. */
+  private final AtomicInteger doubts = new AtomicInteger();
+
   private boolean waitsForLock;
-  private volatile boolean needsConfirmation;
+  private boolean isRelease;
   private int retries;
   private long retryDeadline = Clock.FOREVER;
-  private volatile long started = Clock.now();
   private volatile CompletableFuture<?> attempt;
-  private volatile boolean hasFinalResponse;
-  private volatile boolean isRelease;
 
   Call(Cluster cluster, Request request, long wait) {
     this.cluster = cluster;
@@ -74,72 +76,40 @@ final class Call {
     return ThreadLocalRandom.current().nextLong(longest / 2, longest);
   }
 
-  /** Sets a listener for the errors that cause a retry. Rate-limit rejections are not reported. */
-  Call onRetry(Consumer<Throwable> listener) {
-    onRetry = listener;
-    return this;
-  }
-
-  /**
-   * Prevents new attempts once {@code caller} is complete, which means that the caller has timed
-   * out or cancelled. An attempt that is already in flight is allowed to finish.
-   */
-  Call unlessDone(CompletableFuture<?> caller) {
-    this.caller = caller;
-    return this;
-  }
-
-  /**
-   * Starts a request that does not wait for a lock. The call holds its limiter permit across
-   * retries, so that retries cannot flood the cluster.
-   */
-  CompletableFuture<Response> start(Limiter limiter) {
-    isRelease = limiter == cluster.releaseLimiter;
-    var permit = limiter.acquire();
-    result.whenComplete(
-        (response, error) -> {
-          // Cancelling fails if the permit has been granted, in which case it must be released.
-          if (!permit.cancel(false)) {
-            limiter.release();
-          }
-        });
-    CompletableFuture.anyOf(result, caller)
-        .whenComplete((value, error) -> leaveQueue(limiter, permit));
-    permit.thenRun(
-        () -> {
-          started = timeoutStart();
-          send();
-        });
-    return supervise();
-  }
-
-  /** Starts a request that can wait in the queue of a lock. */
-  CompletableFuture<Response> startWaiting() {
-    waitsForLock = true;
-    needsConfirmation = cluster.nodes.size() == 1;
+  /** Starts a request that gets a response soon, even if it joins the queue of a lock. */
+  CompletableFuture<Response> start() {
     send();
-    return supervise();
-  }
-
-  /**
-   * Runs when the call or its caller is done. Cancels the call if it is still waiting for a permit.
-   */
-  private void leaveQueue(Limiter limiter, CompletableFuture<Boolean> permit) {
-    if (!hasFinalResponse) {
-      limiter.recordAbandoned();
-    }
-    if (permit.cancel(false)) {
-      result.cancel(false);
-    }
-  }
-
-  /**
-   * Starts the timeout, and arranges for the attempt in flight to be aborted when the call ends.
-   */
-  private CompletableFuture<Response> supervise() {
     result.whenComplete((response, error) -> abort());
     failWhenLate();
     return result;
+  }
+
+  /** Starts a request that continues while the client is closing. */
+  CompletableFuture<Response> startRelease() {
+    isRelease = true;
+    return start();
+  }
+
+  /** Starts a request that has joined the queue of a lock, and waits there for its grant. */
+  void startWaiting() {
+    waitsForLock = true;
+    start();
+  }
+
+  /** Returns whether the request may have taken effect. This is final once the call is done. */
+  boolean mayHaveEffect() {
+    return doubts.get() > 0;
+  }
+
+  /** Counts an attempt that is about to be sent, or returns false if the call is done. */
+  boolean beginAttempt() {
+    // Count first, so that a concurrent cancellation either sees the attempt or prevents it.
+    doubts.incrementAndGet();
+    if (result.isDone()) {
+      doubts.decrementAndGet();
+      return false;
+    }
+    return true;
   }
 
   private void abort() {
@@ -148,21 +118,12 @@ final class Call {
     }
   }
 
-  /**
-   * Returns the time from which the timeout is counted. Time spent waiting for a limiter permit
-   * does not count as long as the cluster is serving other calls, so that a burst of calls is not
-   * reported as an outage.
-   */
-  private long timeoutStart() {
-    return attempt == null ? Math.max(started, cluster.lastServed()) : started;
-  }
-
   private void failWhenLate() {
     // If no node has ever responded, wrong endpoints are more likely than an outage. Fail after
     // RETRY_TIMEOUT in that case, or a caller without a deadline would never see an error.
     boolean givesUpEarly = retryDeadline >= Clock.FOREVER && !cluster.hasEverResponded();
     long timeout = givesUpEarly ? RETRY_TIMEOUT : wait + RETRY_TIMEOUT;
-    long left = Math.min(timeoutStart() + timeout, retryDeadline) - Clock.now();
+    long left = Math.min(started + timeout, retryDeadline) - Clock.now();
     if (left > 0) {
       Threads.unlessDone(result, left, this::failWhenLate);
     } else {
@@ -173,48 +134,63 @@ final class Call {
   private void send() {
     if (isRelease ? cluster.isDisconnected() : cluster.isClosed()) {
       result.completeExceptionally(LockringClient.closed());
-    } else if (caller.isDone()) {
-      result.cancel(false);
+    } else if (waitsForLock) {
+      sendDirectly(() -> {});
+    } else if (!result.isDone()) {
+      cluster.batcher.submit(this);
     }
-    if (result.isDone()) {
+  }
+
+  /** Makes an attempt outside of a batch. Runs {@code onDone} before it handles the result. */
+  void sendDirectly(Runnable onDone) {
+    if (!beginAttempt()) {
+      onDone.run();
       return;
     }
 
     var node = cluster.pick();
     long sent = Clock.now();
-    long timeout = waitsForLock ? WAIT_TIMEOUT : Node.TIMEOUT;
-    var http = cluster.prepare(node, request);
-    if (needsConfirmation) {
-      timeout = Node.TIMEOUT + SECONDS.toNanos(CONFIRM_SECONDS);
-      var copy = HttpRequest.newBuilder(http, (name, value) -> true);
-      http = copy.setHeader("Prefer", "respond-async, wait=" + CONFIRM_SECONDS).build();
-    }
-    var exchange = node.requests.send(http, timeout);
+    long window = request.path().endsWith("/acquire") ? SECONDS.toNanos(CONFIRM_SECONDS) : 0;
+    long timeout = waitsForLock ? WAIT_TIMEOUT : Node.TIMEOUT + window;
+    String preference = waitsForLock ? "respond-async" : "respond-async, wait=" + CONFIRM_SECONDS;
+    var exchange = node.requests.send(cluster.prepare(node, request, preference), timeout);
     attempt = exchange;
     // If the call completed while this attempt was starting, abort() may have missed the attempt.
     if (result.isDone()) {
       abort();
     } else if (waitsForLock && cluster.nodes.size() > 1) {
+      // A single endpoint may be a load balancer, which would pass the probes to other nodes.
       node.watch(exchange);
     }
     exchange
         .thenApply(raw -> cluster.read(raw, sent))
-        .whenComplete((response, error) -> received(node, response, Futures.cause(error)));
+        .whenComplete(
+            (response, error) -> {
+              onDone.run();
+              received(node, response, Futures.cause(error));
+            });
   }
 
-  private void received(Node node, Response response, Throwable error) {
+  /** Handles the result of an attempt. */
+  void received(Node node, Response response, Throwable error) {
     if (result.isDone()) {
       return;
     }
-    if (error == null && response.status() == 202) {
-      needsConfirmation = false;
+    boolean wasNotSent =
+        error instanceof ConnectException
+            || error instanceof HttpConnectTimeoutException
+            || error instanceof SSLHandshakeException;
+    if (wasNotSent || RefusedException.isWithoutEffect(error)) {
+      doubts.decrementAndGet();
+    }
+
+    if (error == null && response.status() == 202 && waitsForLock) {
       failures.clear();
       retries = 0;
       // The request is still queued. Delay the next attempt, because a node that is shutting down
       // returns 202 immediately, which would cause a busy loop.
       Threads.after(backoff(0), this::send);
     } else if (error == null || (error instanceof RefusedException e && !e.isTemporary())) {
-      hasFinalResponse = true;
       cluster.served();
       Futures.settle(result, response, error);
     } else {
@@ -223,9 +199,6 @@ final class Call {
   }
 
   private void retry(Node node, Throwable error) {
-    if (!RefusedException.isRateLimited(error)) {
-      onRetry.accept(error);
-    }
     if (!RefusedException.hasCode(error, "limit")) {
       cluster.avoid(node, error);
     }

@@ -22,11 +22,7 @@ final class Cluster {
   private static final Pattern IDENTITY = Pattern.compile("(\\p{XDigit}+)-(\\d{1,18})");
 
   final List<Node> nodes;
-  final Limiter requestLimiter = new Limiter(32, Limiter.LIFO_TIME);
-  // Limits releases and session closes. Ending a lease can take one of each, and these requests
-  // must keep up under overload. The limit is therefore 2 * (32 + 32), where the two terms are the
-  // permits of requestLimiter and of Sessions.openLimiter.
-  final Limiter releaseLimiter = new Limiter(128);
+  final Batcher batcher = new Batcher(this);
   // Limits the requests that wait in lock queues, each of which occupies a connection.
   final Limiter waitLimiter = new Limiter(256);
 
@@ -36,7 +32,6 @@ final class Cluster {
   private Node preferred;
   private String id;
   private long generation;
-  private volatile long lastServed;
   private volatile boolean isClosed;
   private volatile boolean isDisconnected;
 
@@ -71,6 +66,11 @@ final class Cluster {
   }
 
   HttpRequest prepare(Node node, Request request) {
+    return prepare(node, request, "respond-async");
+  }
+
+  /** {@code preference} is the {@code Prefer} header of an acquire request. */
+  HttpRequest prepare(Node node, Request request, String preference) {
     var http = HttpRequest.newBuilder(URI.create(node.url + request.path()));
     if (token != null) {
       http.header("Authorization", "Bearer " + token.get());
@@ -79,7 +79,7 @@ final class Cluster {
       http.header("Idempotency-Key", request.idempotencyKey());
     }
     if (request.path().endsWith("/acquire")) {
-      http.header("Prefer", "respond-async");
+      http.header("Prefer", preference);
     }
     if (request.body() == null) {
       return http.method(request.method(), BodyPublishers.noBody()).build();
@@ -122,12 +122,7 @@ final class Cluster {
 
   /** Records that a call has received a final response, which shows that the cluster is up. */
   void served() {
-    lastServed = Clock.now();
     hasWarned.set(false);
-  }
-
-  long lastServed() {
-    return lastServed;
   }
 
   void warnOncePerOutage(String message) {

@@ -54,7 +54,7 @@ public final class LeaderObserver {
   public Optional<Leader> next() throws InterruptedException {
     while (true) {
       var read = new Call(cluster, Request.get(Request.lockPath(election)), Clock.FOREVER);
-      var response = Futures.await(read.start(cluster.requestLimiter));
+      var response = Futures.await(read.start());
       var leader = leader(response.body().getAsJsonArray("holders"));
       if (isFirst || !leader.equals(last)) {
         isFirst = false;

@@ -172,15 +172,11 @@ public final class LockRequest {
     return names.stream().distinct().sorted(order).toList();
   }
 
-  JsonElement mode() {
-    return mode;
-  }
-
   Session.Settings settings(Duration defaultTtl) {
     return new Session.Settings(ttl == null ? defaultTtl : ttl, lockDelay);
   }
 
-  Request forOne(String session, String name, long waitMillis) {
+  Request forOne(JsonObject session, String name, long waitMillis) {
     var body = body(session);
     body.add("mode", mode);
     body.addProperty("wait_ms", waitMillis);
@@ -190,7 +186,7 @@ public final class LockRequest {
     return Request.post(Request.lockPath(name) + "/acquire", body);
   }
 
-  Request forAll(String session) {
+  Request forAll(JsonObject session) {
     var locks = new JsonArray();
     for (String name : sortedNames()) {
       var lock = new JsonObject();
@@ -203,9 +199,8 @@ public final class LockRequest {
     return Request.post("/v1/acquire", body);
   }
 
-  private JsonObject body(String session) {
-    var body = new JsonObject();
-    body.addProperty("session", session);
+  /** Adds the common fields of acquire requests to those that name the session. */
+  private JsonObject body(JsonObject body) {
     if (maxHold != null) {
       body.addProperty("max_hold_ms", millis(maxHold));
     }

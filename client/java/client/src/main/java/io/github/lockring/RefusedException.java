@@ -10,7 +10,7 @@ public final class RefusedException extends LockringException {
   private static final long serialVersionUID = 1;
 
   private final String code;
-  private final String limit;
+  private final boolean isWithoutEffect;
   private final String delayCause;
   private final Duration retryAfter;
 
@@ -21,7 +21,7 @@ public final class RefusedException extends LockringException {
   public RefusedException(String code, String message) {
     super(message, null);
     this.code = code;
-    limit = "";
+    isWithoutEffect = false;
     delayCause = null;
     retryAfter = null;
     sessionEnd = "";
@@ -30,7 +30,7 @@ public final class RefusedException extends LockringException {
   RefusedException(JsonObject problem) {
     super(message(problem), null);
     code = Response.textOrEmpty(problem, "code");
-    limit = Response.textOrEmpty(problem, "limit");
+    isWithoutEffect = Response.textOrEmpty(problem, "certainty").equals("no_effect");
     delayCause =
         Response.optional(problem, "delay_cause").map(JsonElement::getAsString).orElse(null);
     retryAfter =
@@ -49,13 +49,9 @@ public final class RefusedException extends LockringException {
     return Futures.cause(error) instanceof RefusedException e && List.of(codes).contains(e.code);
   }
 
-  /**
-   * Returns whether the cluster rejected an attempt because of the rate limit. Such an attempt had
-   * no effect, so it is no reason to discard sessions. Opening new sessions would only add requests
-   * that count toward the rate limit.
-   */
-  static boolean isRateLimited(Throwable error) {
-    return error instanceof RefusedException e && e.limit.equals("requests_per_second");
+  /** Returns whether the cluster has rejected an attempt that is known to have had no effect. */
+  static boolean isWithoutEffect(Throwable error) {
+    return error instanceof RefusedException e && e.isWithoutEffect;
   }
 
   /** Converts this rejection, which must be for a lock that was not free, to a timeout. */

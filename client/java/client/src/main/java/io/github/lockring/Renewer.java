@@ -7,6 +7,7 @@ import com.google.gson.JsonArray;
 import com.google.gson.JsonObject;
 import java.util.ArrayList;
 import java.util.Collection;
+import java.util.HashMap;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
@@ -30,9 +31,15 @@ final class Renewer {
   private static final int SESSION_BYTES = 128;
 
   // The maximum number of hedged requests for one late request. An attempt sends at most one for
-  // each HEDGE_INTERVAL in its timeout.
+  // each HEDGE_INTERVAL in its timeout, and with multiple endpoints, one to each of the others.
   private static final int HEDGES_MAX = 8;
   private static final long HEDGE_INTERVAL = MILLISECONDS.toNanos(100);
+
+  /**
+   * A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake,
+   * and a node that resumes after a stall skips those of closed connections.
+   */
+  private static final int OPEN_HEDGES_MAX = 3;
 
   /** A request stays open for a late response for this many times the timeout of its attempt. */
   private static final int LATE_RESPONSE_FACTOR = 6;
@@ -97,12 +104,17 @@ final class Renewer {
     private final long started = Clock.now();
     private final CompletableFuture<Void> succeeded = new CompletableFuture<>();
 
+    /** The first request, and then its copies. */
+    private final List<CompletableFuture<?>> exchanges = new ArrayList<>();
+
     Attempt(List<Session> sessions) {
       this.sessions = sessions;
       request = request(sessions);
       timeout =
           sessions.stream().mapToLong(session -> session.ttl / 6).reduce(Node.TIMEOUT, Math::min);
-      hedges = isPrompt ? (int) Math.min(HEDGES_MAX, timeout / HEDGE_INTERVAL) : 0;
+      int others = cluster.nodes.size() - 1;
+      int hedgesMax = others == 0 ? HEDGES_MAX : Math.min(others, HEDGES_MAX);
+      hedges = isPrompt ? (int) Math.min(hedgesMax, timeout / HEDGE_INTERVAL) : 0;
     }
 
     void start() {
@@ -136,6 +148,9 @@ final class Renewer {
       } else if (nth > hedges) {
         fail(late);
       } else {
+        if (nth > OPEN_HEDGES_MAX) {
+          exchanges.get(nth - OPEN_HEDGES_MAX).cancel(false);
+        }
         send(cluster.nodes.get((cluster.nodes.indexOf(node) + nth) % cluster.nodes.size()));
         long interval = timeout / hedges;
         long jittered = ThreadLocalRandom.current().nextLong(interval / 2, interval);
@@ -146,6 +161,7 @@ final class Renewer {
     private CompletableFuture<Void> send(Node to) {
       long sent = Clock.now();
       var exchange = to.renewals.send(cluster.prepare(to, request), LATE_RESPONSE_FACTOR * timeout);
+      exchanges.add(exchange);
       succeeded.thenRun(() -> exchange.cancel(false));
       return exchange.thenAccept(
           raw -> {
@@ -176,17 +192,29 @@ final class Renewer {
     var body = new JsonObject();
     body.add("sessions", ids);
     body.add("checks", checks);
+    body.addProperty("brief", true);
     return new Request("POST", "/v1/sessions/renew", body.toString(), null);
   }
 
   private void apply(Response response, List<Session> sessions) {
-    var results = response.body().getAsJsonArray("sessions");
+    var listed = new HashMap<String, JsonObject>();
+    for (var result : response.body().getAsJsonArray("sessions")) {
+      listed.put(result.getAsJsonObject().get("session").getAsString(), result.getAsJsonObject());
+    }
+    if (listed.size() + response.body().get("omitted").getAsInt() != sessions.size()) {
+      throw new UnavailableException("the response does not account for all sessions");
+    }
+
     boolean hasErrors = false;
-    for (int i = 0; i < sessions.size(); i++) {
-      var result = results.get(i).getAsJsonObject();
+    for (var session : sessions) {
+      var result = listed.get(session.id);
+      if (result == null) {
+        result = new JsonObject();
+        result.addProperty("expires_in_ms", LockRequest.millis(session.settings.ttl()));
+      }
       String error = Response.textOrEmpty(result, "error");
       if (error.isEmpty()) {
-        sessions.get(i).renewed(response, result);
+        session.renewed(response, result);
       } else {
         hasErrors = true;
         warn(error);

@@ -17,6 +17,16 @@ record Response(int status, JsonObject body, long revision, long sent) {
     return optional(object, field).map(JsonElement::getAsString).orElse("");
   }
 
+  /** Returns one of the responses in the response to a batch. Throws unless it reports success. */
+  Response entry(int nth) {
+    var entry = body.getAsJsonArray("responses").get(nth).getAsJsonObject();
+    int entryStatus = entry.get("status").getAsInt();
+    if (entryStatus >= 300) {
+      throw new RefusedException(entry.getAsJsonObject("body"));
+    }
+    return new Response(entryStatus, entry.getAsJsonObject("body"), revision, sent);
+  }
+
   /**
    * Converts a duration in this response to a local deadline. The duration is counted from when the
    * request was sent, and is reduced by 1% to allow for clock drift.

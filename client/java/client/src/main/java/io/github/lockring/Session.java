@@ -13,24 +13,23 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.BooleanSupplier;
 
 /**
  * The client-side state of one acquisition's session: its leases and their local deadline.
  *
- * <p>Two acquisitions never use a session concurrently. As a result, threads exclude each other,
- * and closing the session undoes everything that a cancelled call has done. A later acquisition can
- * reuse the session ID, but gets a new object, so that old leases and late renewal responses cannot
- * affect the new acquisition.
+ * <p>Each acquisition has its own session. As a result, threads exclude each other, and closing the
+ * session undoes everything that a cancelled call has done.
  *
  * <p>Futures are completed without holding the monitor, because completing a future runs its
  * callbacks.
  */
 final class Session {
-  /** The settings with which a session is opened. Reusing a session requires equal settings. */
+  /** The settings with which a session is opened. */
   record Settings(Duration ttl, Duration lockDelay) {}
 
   /** A request that waits for a lock. Completing {@code response} aborts the request. */
-  private record Wait(String lock, JsonElement mode, CompletableFuture<Response> response) {}
+  private record Wait(String lock, CompletableFuture<Response> response) {}
 
   /** A session never returns to an earlier state. */
   enum State {
@@ -39,20 +38,14 @@ final class Session {
     CLOSED
   }
 
-  final String id;
+  final String id = Request.randomId();
   final Settings settings;
   final long ttl;
   final CompletableFuture<String> lost = new CompletableFuture<>();
   final CompletableFuture<Lease.Revocation> revoked = new CompletableFuture<>();
 
-  /**
-   * Whether the session may return to the idle pool. This becomes false once a delayed copy of a
-   * request could still arrive.
-   *
-   * <p>It is false from the start if {@code jdk.httpclient.enableAllMethodRetry} is set. That
-   * system property lets HttpClient retry any request, and this class cannot detect those retries.
-   */
-  volatile boolean isReusable = System.getProperty("jdk.httpclient.enableAllMethodRetry") == null;
+  /** Whether the session may exist in the cluster, and must therefore be closed. */
+  volatile BooleanSupplier mayExist = () -> false;
 
   /** The earliest time for the next renewal, set while one is in flight or after it finishes. */
   volatile long nextRenewal;
@@ -64,7 +57,8 @@ final class Session {
   private final Map<String, Integer> indexes = new HashMap<>();
   private State state = State.VALID;
   private String loss;
-  private long expires;
+  private long expires = Clock.FOREVER;
+  private boolean isOpen;
 
   /** The deadline from a maximum hold time or a revocation, which renewals cannot extend. */
   private long hardDeadline = Long.MAX_VALUE;
@@ -82,27 +76,24 @@ final class Session {
 
   private boolean hasWarned;
 
-  /**
-   * The highest fencing token of the earlier acquisitions in this session. After a restore, a
-   * renewal can report one of their leases as granted.
-   */
-  private volatile long released;
-
   /** The latest request that has waited for a lock, or null. */
   private volatile Wait wait;
 
-  Session(String id, Settings settings, long expires) {
-    this.id = id;
+  /** Creates a session that an acquire request has yet to open. */
+  Session(Settings settings) {
     this.settings = settings;
-    this.expires = expires;
     ttl = settings.ttl().toNanos();
   }
 
-  /** Returns a new object for the same cluster session, for use by the next acquisition. */
-  synchronized Session successor() {
-    var next = new Session(id, settings, expires);
-    next.released = fences.values().stream().reduce(released, Math::max);
-    return next;
+  synchronized boolean isOpen() {
+    return isOpen;
+  }
+
+  /** Sets the first local deadline, from the first response to the request that opens it. */
+  synchronized void opened(Response response) {
+    isOpen = true;
+    var opened = response.body().getAsJsonObject("opened");
+    expires = response.localDeadline(opened.get("expires_in_ms"));
   }
 
   /**
@@ -141,10 +132,10 @@ final class Session {
   /**
    * Makes renewals look up a lock until {@code response} is complete, and completes it if a renewal
    * reports the grant first. The request may get stuck at a frozen node, which the health probes
-   * cannot detect behind a load balancer.
+   * cannot detect behind a load balancer, or get no permit.
    */
-  void awaitGrant(String lock, JsonElement mode, CompletableFuture<Response> response) {
-    wait = new Wait(lock, mode, response);
+  void awaitGrant(String lock, CompletableFuture<Response> response) {
+    wait = new Wait(lock, response);
   }
 
   /** Returns the leases that the next renewal looks up, in the format of the request. */
@@ -192,19 +183,13 @@ final class Session {
     var body = response.body();
     Iterable<JsonElement> leases =
         body.has("leases") ? body.getAsJsonArray("leases") : List.of(body);
-    boolean isReleased = false;
     synchronized (this) {
       for (var element : leases) {
         var lease = element.getAsJsonObject();
         String name = lease.get("lock").getAsString();
-        long fence = lease.get("fence").getAsLong();
-        isReleased |= fence <= released;
-        fences.put(name, fence);
+        fences.put(name, lease.get("fence").getAsLong());
         Response.optional(lease, "index").ifPresent(index -> indexes.put(name, index.getAsInt()));
       }
-    }
-    if (isReleased) {
-      end(State.LOST, "a restore brought back a lease that had been released");
     }
     Response.optional(body, "hold_ends_in_ms")
         .ifPresent(
@@ -238,13 +223,8 @@ final class Session {
   }
 
   private void endWait(Response renewal, JsonObject lease) {
-    // A restore can bring back a lease or a queued request of an earlier acquisition.
-    var current =
-        currentWait()
-            .filter(it -> it.lock().equals(lease.get("lock").getAsString()))
-            .filter(it -> it.mode().equals(lease.get("mode")));
-    if (current.isPresent() && lease.get("fence").getAsLong() > released) {
-      isReusable = false;
+    var current = currentWait().filter(it -> it.lock().equals(lease.get("lock").getAsString()));
+    if (current.isPresent()) {
       var grant = new Response(renewal.status(), lease, renewal.revision(), renewal.sent());
       current.get().response().complete(grant);
     }

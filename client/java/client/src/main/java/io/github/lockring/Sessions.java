@@ -4,22 +4,15 @@ import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
-import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.gson.JsonObject;
 import java.time.Duration;
-import java.util.ArrayDeque;
 import java.util.ArrayList;
-import java.util.Deque;
-import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 
-/**
- * Manages a client's sessions: opens them, schedules their renewals, pools idle sessions for reuse,
- * and closes them.
- */
+/** Manages a client's sessions: creates them, schedules their renewals, and closes them. */
 final class Sessions {
   /**
    * The interval at which sessions are checked. Timers stop while the host is suspended, so one
@@ -27,32 +20,15 @@ final class Sessions {
    */
   static final long TICK = MILLISECONDS.toNanos(50);
 
-  /** How long a session stays in the idle pool before it is closed. */
-  private static final long IDLE_MAX = SECONDS.toNanos(1);
-
   /** The maximum number of leases that the response to closing a session lists. */
   private static final int LISTED_MAX = 100;
-
-  private record Idle(Session session, long since) {}
 
   private final Cluster cluster;
   private final String owner;
   private final Renewer renewer;
 
-  /**
-   * A separate limiter for opening sessions. These requests keep their permits while they retry at
-   * the session quota, and would otherwise block acquire requests.
-   */
-  private final Limiter openLimiter = new Limiter(32, Limiter.LIFO_TIME);
-
-  /** All sessions, including those that are idle or being closed. */
+  /** All sessions, including those that are being opened or closed. */
   private final Set<Session> all = ConcurrentHashMap.newKeySet();
-
-  /**
-   * The idle sessions, most recently used first. The LIFO order lets the surplus sessions from a
-   * burst stay idle until they are closed.
-   */
-  private final Deque<Idle> idle = new ArrayDeque<>();
 
   private final CompletableFuture<Void> drained = new CompletableFuture<>();
   private boolean isTicking;
@@ -67,36 +43,18 @@ final class Sessions {
     renewer = new Renewer(cluster);
   }
 
-  CompletableFuture<Session> open(
-      Session.Settings settings, long deadline, CompletableFuture<?> caller) {
-    var body = new JsonObject();
-    body.addProperty("owner", owner);
-    body.addProperty("ttl_ms", LockRequest.millis(settings.ttl()));
-    body.addProperty("lock_delay_ms", LockRequest.millis(settings.lockDelay()));
-    return Call.until(cluster, Request.post("/v1/sessions", body), deadline)
-        .unlessDone(caller)
-        .onRetry(this::freeQuota)
-        .start(openLimiter)
-        .thenApply(
-            response -> {
-              long expires = response.localDeadline(response.body().get("expires_in_ms"));
-              return add(
-                  new Session(response.body().get("session").getAsString(), settings, expires));
-            });
-  }
-
-  /** Takes an idle session that is not yet due for a renewal. */
-  synchronized Optional<Session> reuse(Session.Settings settings) {
-    long now = Clock.now();
-    for (var each = idle.iterator(); each.hasNext(); ) {
-      var old = each.next().session();
-      if (old.settings.equals(settings) && old.age(now) < old.ttl / 3) {
-        each.remove();
-        all.remove(old);
-        return Optional.of(add(old.successor()));
-      }
+  /** Returns the fields with which an acquire request names a session, and opens it if needed. */
+  JsonObject fieldsOf(Session session) {
+    var fields = new JsonObject();
+    fields.addProperty("session", session.id);
+    if (!session.isOpen()) {
+      var open = new JsonObject();
+      open.addProperty("owner", owner);
+      open.addProperty("ttl_ms", LockRequest.millis(session.settings.ttl()));
+      open.addProperty("lock_delay_ms", LockRequest.millis(session.settings.lockDelay()));
+      fields.add("open", open);
     }
-    return Optional.empty();
+    return fields;
   }
 
   /**
@@ -104,15 +62,13 @@ final class Sessions {
    * cancels any queued request.
    */
   void discard(Session session) {
-    if (session.close() != Session.State.CLOSED) {
-      delete(session);
+    if (session.close() == Session.State.CLOSED) {
+      return;
     }
-  }
-
-  /** Pools or closes a session whose lock was not free. */
-  void giveBack(Session session) {
-    if (session.close() != Session.State.CLOSED) {
-      keepOrDelete(session);
+    if (session.mayExist.getAsBoolean()) {
+      delete(session);
+    } else {
+      remove(session);
     }
   }
 
@@ -134,8 +90,7 @@ final class Sessions {
     if (before != Session.State.VALID) {
       return completedFuture(false);
     }
-    var released =
-        session.isReusable || !period.isZero() ? releaseEach(session, period) : releaseAll(session);
+    var released = period.isZero() ? releaseAll(session) : complete(session, period);
     return released.exceptionallyCompose(
         error -> {
           if (Futures.cause(error) instanceof RefusedException e && e.hasEnded()) {
@@ -148,10 +103,6 @@ final class Sessions {
         });
   }
 
-  void closeIdle() {
-    closeIdleBefore(Long.MAX_VALUE);
-  }
-
   /**
    * Reports the held locks as lost, and closes all other sessions. The future completes when those
    * sessions are closed, or when none has been closed for 10 s.
@@ -160,7 +111,6 @@ final class Sessions {
     synchronized (this) {
       isClosed = true;
     }
-    closeIdle();
     for (var session : all) {
       session.lose("the client is closed");
       // The holder of a lease may still be working, so its session must stay in the cluster.
@@ -204,14 +154,8 @@ final class Sessions {
     }
   }
 
-  /** Closes the idle sessions when a limit is hit, because they count toward the quota. */
-  private void freeQuota(Throwable error) {
-    if (RefusedException.hasCode(error, "limit")) {
-      closeIdle();
-    }
-  }
-
-  private CompletableFuture<Boolean> releaseEach(Session session, Duration period) {
+  /** Releases the locks one by one, because closing the session cannot start a period. */
+  private CompletableFuture<Boolean> complete(Session session, Duration period) {
     var releases = new ArrayList<CompletableFuture<Response>>();
     session
         .fences()
@@ -220,20 +164,11 @@ final class Sessions {
               var body = new JsonObject();
               body.addProperty("session", session.id);
               body.addProperty("fence", fence);
-              if (!period.isZero()) {
-                body.addProperty("once_per_ms", LockRequest.millis(period));
-              }
+              body.addProperty("once_per_ms", LockRequest.millis(period));
               releases.add(send(session, Request.post(Request.lockPath(name) + "/release", body)));
             });
     return CompletableFuture.allOf(releases.toArray(CompletableFuture<?>[]::new))
-        .whenComplete(
-            (done, error) -> {
-              if (error == null) {
-                keepOrDelete(session);
-              } else {
-                delete(session);
-              }
-            })
+        .whenComplete((done, error) -> delete(session))
         .thenApply(done -> true);
   }
 
@@ -246,16 +181,6 @@ final class Sessions {
             body ->
                 body.get("replayed").getAsBoolean()
                     || body.getAsJsonArray("released").size() >= expected);
-  }
-
-  private void keepOrDelete(Session session) {
-    synchronized (this) {
-      if (session.isReusable && session.loss() == null && !isClosed) {
-        idle.addFirst(new Idle(session, Clock.now()));
-        return;
-      }
-    }
-    delete(session);
   }
 
   /**
@@ -283,12 +208,12 @@ final class Sessions {
   }
 
   private CompletableFuture<Response> send(Session session, Request request) {
-    return new Call(cluster, request, session.ttl)
-        .onRetry(error -> session.isReusable = false)
-        .start(cluster.releaseLimiter);
+    return new Call(cluster, request, session.ttl).startRelease();
   }
 
-  private synchronized Session add(Session session) {
+  /** Returns a session that an acquire request has yet to open. */
+  synchronized Session create(Session.Settings settings) {
+    var session = new Session(settings);
     all.add(session);
     if (!isTicking) {
       Threads.named("tick").newThread(this::tickWhileNeeded).start();
@@ -320,7 +245,6 @@ final class Sessions {
         NANOSECONDS.sleep(TICK);
         all.forEach(Session::watch);
         renewer.renewDue(all);
-        closeIdleBefore(Clock.now() - IDLE_MAX);
         all.forEach(Session::warnOnceIfCollected);
         all.stream().filter(Session::isLostAndCollected).forEach(this::remove);
       } catch (InterruptedException | RuntimeException | Error e) {
@@ -328,15 +252,5 @@ final class Sessions {
         // still reports each loss at the local deadline.
       }
     }
-  }
-
-  private void closeIdleBefore(long time) {
-    var old = new ArrayList<Session>();
-    synchronized (this) {
-      while (!idle.isEmpty() && idle.getLast().since() < time) {
-        old.add(idle.removeLast().session());
-      }
-    }
-    old.forEach(session -> delete(session));
   }
 }
