@@ -59,12 +59,8 @@ LIFE_FILES = {
     "reaper_sees_no_death",
 }
 # The scenarios that are skipped for each client. The Java client has no crash detection, and does
-# not fall back to the other addresses of a DNS name. The Rust client batches its requests, so it
-# has no concurrency limiter to test.
-LIMITS = {
-    "java": {*LIFE_FILES, "first_address_is_dead"},
-    "rust": {"callers_give_up_under_overload", "releases_have_more_turns"},
-}
+# not fall back to the other addresses of a DNS name.
+LIMITS = {"java": {*LIFE_FILES, "first_address_is_dead"}}
 SCENARIOS = {
     name: scenario
     for module in (scenarios, surroundings, features, sessions, time_limits)

@@ -90,7 +90,7 @@ def session_expires_before_its_answer(cluster):
     delays = [3]
 
     def change(data):
-        if b" 201 " in data and delays:
+        if b'"opened"' in data and delays:
             time.sleep(delays.pop())
             return b""
         return data
@@ -239,12 +239,10 @@ def permit_has_an_index(cluster):
     for lock in (holders[0], waiter, both):
         lock.release()
 
-    # A reused session must not report the index of its previous lease.
     for mode in ({}, {"shared": True}, {"permits": [2, 3]}):
-        for settings, expected in (({"permits": [1, 3]}, 0), (mode, None)):
-            lock = program.lock("b", **settings)
-            assert index(lock) == expected, settings
-            lock.release()
+        lock = program.lock("b", **mode)
+        assert index(lock) is None, mode
+        lock.release()
 
 
 def lock_is_dropped(cluster):

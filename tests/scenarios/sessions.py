@@ -1,4 +1,4 @@
-"""Clients reuse sessions, and no acquisition affects the next one.
+"""Each acquisition has its own session, which its first request opens.
 
 See `docs/internals/client-specification.md`.
 """
@@ -8,6 +8,7 @@ import re
 import threading
 import time
 import urllib.request
+import uuid
 
 from program import LONG_TTL, SOON, until
 
@@ -25,87 +26,99 @@ def ended_handle_stays_invalid(cluster):
     for old in (lost, released):
         assert not old.is_valid()
         old.run("release")
-    time.sleep(2)  # longer than a session stays idle
+    time.sleep(1)
     assert lock.is_valid() and cluster.fences("a") == [lock.fence]
     lock.release()
 
 
-def steady_use_costs_two_commits(cluster):
-    """A free lock costs one commit to take, and one to release. Idle sessions are closed."""
-    program = cluster.start_program()
+def lock_costs_two_commits(cluster):
+    """A lock costs one request and one commit to take, also after a pause or a short wait."""
+    requests = []
 
-    def costs_two_commits():
+    def count(data):
+        requests.extend(re.findall(rb"^(?:POST|DELETE) /v1/\w+", data))
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(count).url])
+    program.lock("first").release()
+
+    def free_lock_costs_two_commits():
+        time.sleep(1.5)
+        requests.clear()
         before = cluster.revision()
-        for _ in range(3):
-            program.lock("a", ttl_ms=LONG_TTL).release()
-        return cluster.revision() - before == 3 * 2
+        program.lock("a", ttl_ms=LONG_TTL).release()
+        expected = [b"POST /v1/locks", b"DELETE /v1/sessions"]
+        return requests == expected and cluster.revision() == before + 2
 
-    # On a busy machine, a session can be idle for too long.
-    until(costs_two_commits)
-    until(lambda: not cluster.sessions())
-    program.lock("a", ttl_ms=LONG_TTL).release()
-    program.run("close")
+    def short_wait_costs_two_commits():
+        before = cluster.revision()
+        lock = program.lock("a", ttl_ms=LONG_TTL)
+        wait = program.wait_for("a", ttl_ms=LONG_TTL)
+        lock.release()
+        wait.granted().release()
+        return cluster.revision() == before + 2 * 2
+
+    # On a busy machine, a request can time out, and a wait can be long.
+    until(free_lock_costs_two_commits)
+    until(short_wait_costs_two_commits)
     assert not cluster.sessions()
 
 
-def other_settings_get_another_session(cluster):
-    """A lock does not get the TTL or the lock delay of the lock before it."""
-    program = cluster.start_program()
-    settings = [{}, {"ttl_ms": LONG_TTL}, {"ttl_ms": LONG_TTL, "lock_delay_ms": 1}]
-    assert len({_use(program, **each) for each in settings}) == len(settings)
+def request_arrives_after_cancellation(cluster):
+    """A request that is delayed until its caller has left does not acquire the lock."""
+    delayed = []
 
-
-def repeated_request_ends_its_session(cluster):
-    """A session is not reused if a copy of its acquire or its release could still arrive."""
-    to_drop = []
-
-    def change(data):
-        # The connection was used before, so an HTTP library may repeat the request by itself.
-        return b"" if to_drop and to_drop[0] in data and to_drop.pop() else data
-
-    program = cluster.start_program([cluster.start_balancer(change).url])
-    for request in (b"/acquire", b"/release"):
-        to_drop.append(request)
-        assert _use(program, ttl_ms=LONG_TTL) != _use(program, ttl_ms=LONG_TTL), request
-        assert not to_drop
-
-
-def rate_limit_costs_no_session(cluster):
-    """An attempt above the rate limit spoils no session, but a lost attempt before it does."""
-    refusal = _refusal(cluster, "requests_per_second")
-    to_drop = []
-    to_refuse = []
-
-    def change(data):
-        if to_drop and to_drop[0] in data:
-            to_drop.pop()
+    def withhold(data):
+        if b'"open"' in data:
+            delayed.append(data[data.index(b"{") :])
             return b""
-        if to_refuse and to_refuse[0] in data:
-            # The request must have no effect, so it gets a path that does not exist.
-            return data.replace(to_refuse.pop(), b"/unknown/path ")
-        return refusal if data.startswith(b"HTTP/1.1 404 ") else data
+        return data
+
+    closed = threading.Event()
+
+    def notice_close(data):
+        if b'"never_existed"' in data:
+            closed.set()
+        return withhold(data)
+
+    lock = cluster.start_program([cluster.start_balancer(notice_close).url]).request("a")
+    until(lambda: delayed)
+    lock.run("cancel")
+    assert closed.wait(SOON)
+
+    headers = {**cluster.headers, "idempotency-key": uuid.uuid4().hex}
+    url = cluster.leader()["api"] + "/v1/locks/a/acquire"
+    body = json.dumps({**json.loads(delayed[0]), "wait_ms": 0}).encode()
+    try:
+        urllib.request.urlopen(urllib.request.Request(url, body, headers), timeout=SOON)
+    except urllib.error.HTTPError as error:
+        assert error.code == 410, error
+    assert not cluster.fences("a")
+
+
+def concurrent_calls_share_batches(cluster):
+    """Concurrent calls are batched, and each keeps its idempotency key if a batch is lost."""
+    batches = []
+
+    def change(data):
+        if data.startswith(b"POST "):
+            time.sleep(0.1)  # lets the requests overlap
+        if b'"responses"' in data:
+            batches.append(data)
+            return b"" if len(batches) == 1 else data
+        return data
 
     program = cluster.start_program([cluster.start_balancer(change).url])
-
-    def is_reused_after_refused_acquire():
-        to_refuse.append(b"/acquire ")
-        return _use(program, ttl_ms=LONG_TTL) == _use(program, ttl_ms=LONG_TTL)
-
-    def is_reused_after_refused_open():
-        until(lambda: not cluster.sessions())
-        idle = _use(program, ttl_ms=LONG_TTL)
-        to_refuse.append(b"/sessions ")
-        _use(program, ttl_ms=LONG_TTL + 1)
-        return _use(program, ttl_ms=LONG_TTL) == idle
-
-    # On a busy machine, a session can be idle for too long.
-    until(is_reused_after_refused_acquire)
-    until(is_reused_after_refused_open)
-
-    until(lambda: not cluster.sessions())
-    to_drop.append(b"/acquire ")
-    assert not is_reused_after_refused_acquire()
-    assert not to_refuse
+    program.lock("first").release()
+    locks = [program.request(f"a{nth}", ttl_ms=LONG_TTL, wait_ms=0) for nth in range(200)]
+    too_long = program.request("a" * 70_000)
+    for lock in locks:
+        lock.granted()
+    assert "error" in too_long.answer()
+    assert len(batches) > 1 and cluster.get("/v1/sessions?limit=1000")["sessions"][199:200]
+    for release in [lock.send("release") for lock in locks]:
+        assert "error" not in program.answer(release)
+    assert not cluster.sessions()
 
 
 def limit_does_not_change_the_key(cluster):
@@ -125,7 +138,7 @@ def limit_does_not_change_the_key(cluster):
     program = cluster.start_program([cluster.start_balancer(change).url])
     for limit in ("requests_per_second", "waits"):
         refusals.append(_refusal(cluster, limit))
-        for request in (b"/sessions ", b"/acquire ", b"/release "):
+        for request in (b"/acquire ", b"/release "):
             until(lambda: not cluster.sessions())
             keys.clear()
             to_refuse[:] = [request]
@@ -133,36 +146,6 @@ def limit_does_not_change_the_key(cluster):
             lock = program.lock("a", ttl_ms=LONG_TTL)
             assert "error" not in lock.run("complete", period_ms=1)
             assert keys[0] == keys[1], (limit, request)
-
-
-def renewal_is_answered_after_release(cluster):
-    """A late answer that reports a revocation, or no lease, does not affect the next holder."""
-    is_late = threading.Event()
-    may_arrive = threading.Event()
-
-    def delay(data):
-        if b'"maintenance"' in data:
-            is_late.set()
-            may_arrive.wait(SOON)
-            # As if the release had overtaken the renewal, too.
-            missing = b'"leases":0,"missing":[%d]' % old.fence
-            longer = len(missing) - len(b'"leases":1')
-            data = re.sub(
-                rb"(?<=content-length: )\d+", lambda n: b"%d" % (int(n[0]) + longer), data
-            )
-            return data.replace(b'"leases":1', missing)
-        return data
-
-    program = cluster.start_program([cluster.start_balancer(delay).url])
-    old = program.lock("a", ttl_ms=15_000)
-    cluster.take_away("a", "revoke")
-    assert is_late.wait(SOON)
-    old.release()
-    lock = program.lock("a", ttl_ms=15_000)
-    may_arrive.set()
-    time.sleep(1)
-    assert lock.is_valid() and ("revoked", lock.id) not in program.answers
-    lock.release()
 
 
 def session_holds_another_lease(cluster):
@@ -187,27 +170,6 @@ def session_holds_another_lease(cluster):
     lock.run("release")
 
 
-def reused_session_is_renewed(cluster):
-    """A holder in a reused session keeps its lock for longer than the TTL."""
-    program = cluster.start_program()
-    program.lock("a", ttl_ms=6_000).release()
-    lock = program.lock("a", ttl_ms=6_000)
-    time.sleep(7)
-    assert lock.is_valid()
-    lock.release()
-
-
-def idle_session_has_another_token(cluster):
-    """After the token file gets a token with another name, idle sessions cost no new lock."""
-    file, other = cluster.add_tokens("first", "second")
-    program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
-    for lock in [program.lock(name, ttl_ms=LONG_TTL) for name in "abcde"]:
-        lock.release()
-    file.write_text(other.read_text())
-    program.lock("a", ttl_ms=LONG_TTL, wait_ms=0).release()
-    program.run("close")
-
-
 def held_session_has_another_token(cluster):
     """A session that the new token may not renew is lost, and costs no other lock."""
     file, other = cluster.add_tokens("first", "second")
@@ -219,14 +181,6 @@ def held_session_has_another_token(cluster):
     old.wait_for_loss()
     assert lock.is_valid()
     lock.release()
-
-
-def idle_sessions_fill_the_quota(cluster):
-    """A program gets a lock although its idle sessions use the whole quota of its token."""
-    (file,) = cluster.add_tokens("small", quota="sessions_max = 1")
-    program = cluster.start_program(LOCKRING_TOKEN_FILE=file)
-    for more in range(3):
-        program.lock("a", ttl_ms=LONG_TTL + more, wait_ms=0).release()
 
 
 def callers_exceed_the_quota(cluster):
@@ -258,14 +212,13 @@ def holder_gives_up(cluster):
 
 
 def operator_ends_wait(cluster):
-    """A wait fails when an operator ends its session, whether that is new or reused."""
+    """A wait fails when an operator ends its session."""
     lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
     program = cluster.start_program()
-    for settings in ({}, {}, {"others": ["a"]}):
+    for settings in ({}, {"others": ["a"]}):
         wait = program.wait_for("busy", ttl_ms=LONG_TTL, **settings)
         _end_waiter(cluster)
         assert "operator" in wait.answer()["error"]
-        _use(program, ttl_ms=LONG_TTL)  # This leaves an idle session.
     lock.release()
 
 
@@ -316,13 +269,6 @@ def operator_ends_campaign(cluster):
     campaign.granted().release()
 
 
-def operator_ends_idle_session(cluster):
-    """The end of an idle session does not cancel the next acquisition."""
-    program = cluster.start_program()
-    for _ in range(3):
-        cluster.end_session(_use(program, ttl_ms=LONG_TTL))
-
-
 def _refusal(cluster, limit):
     """A response with status 429 for this limit, which asks for a retry at once."""
     with urllib.request.urlopen(cluster.leader()["api"] + "/healthz", timeout=SOON) as response:
@@ -346,29 +292,3 @@ def _refusal(cluster, limit):
 def _end_waiter(cluster):
     (waiter,) = cluster.get("/v1/locks/busy")["queue"]
     cluster.end_session(waiter["session"])
-
-
-def _use(program, **settings):
-    """Acquires and releases a lock, and returns its session."""
-    lock = program.lock("a", **settings)
-    (holder,) = program.cluster.get("/v1/locks/a")["holders"]
-    lock.release()
-    return holder["session"]
-
-
-def released_lease_is_granted_again(cluster):
-    """A client does not accept a lease that it has released, as a restored cluster may report."""
-    first = []
-
-    def restore(data):
-        if grant := re.search(rb'"session":"(\w+)"[^}]*"fence":(\d+)[^}]*"replayed"', data):
-            first[:] = first or grant.groups()
-            if grant[1] == first[0]:
-                return data.replace(b'"fence":' + grant[2], b'"fence":' + first[1])
-        return data
-
-    program = cluster.start_program([cluster.start_balancer(restore).url])
-    program.lock("a", ttl_ms=LONG_TTL).release()
-    lock = program.lock("a", ttl_ms=LONG_TTL)
-    assert lock.fence > int(first[1])
-    lock.release()

@@ -1,6 +1,8 @@
 """A live holder keeps its lock: behind a load balancer, with slow DNS, and in a busy program."""
 
+import re
 import socket
+import ssl
 import subprocess
 import threading
 import time
@@ -84,6 +86,89 @@ def node_behind_balancer_is_frozen(cluster):
     is_over.set()
     assert lock.is_valid() and not to_freeze
     lock.release()
+
+
+def hedging_opens_few_connections(cluster):
+    """In a stall, a holder has at most three handshakes open, and one for each other endpoint."""
+    for endpoints, most in ((1, 3), (3, 2)):
+        gateway = _TlsGateway(cluster, endpoints)
+        program = cluster.start_program(gateway.urls, LOCKRING_CACERT=gateway.ca)
+        lock = program.lock(f"a{endpoints}", ttl_ms=LONG_TTL // 40)
+        time.sleep(6)  # The client has renewed once.
+        gateway.flows.clear()
+        until(lambda: gateway.stalled)
+        time.sleep(2.4)  # All hedged requests were sent. One retry may have followed.
+        assert 1 < gateway.count_open() <= most + 1, gateway.count_open()
+        gateway.flows.set()
+        lock.run("release")
+
+
+def intermediate_certificate_is_the_only_ca(cluster):
+    """A client accepts the certificate that has signed the server's, without its root."""
+    gateway = _TlsGateway(cluster, 1)
+    cluster.start_program(gateway.urls, LOCKRING_CACERT=gateway.ca).lock("a").release()
+
+
+class _TlsGateway:
+    """Proxies with TLS, whose certificate is signed by an intermediate CA."""
+
+    def __init__(self, cluster, endpoints):
+        def openssl(line):
+            command = ["openssl", *line.split()]
+            subprocess.run(command, check=True, capture_output=True, cwd=directory)
+
+        directory = cluster.directory
+        key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        openssl(f"req -x509 {key} -keyout root.key -out root.pem -subj /CN=root")
+        for name, issuer, extensions in [
+            ("ca", "root", "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign"),
+            ("gateway", "ca", "subjectAltName=IP:127.0.0.1"),
+        ]:
+            (directory / "extensions").write_text(extensions)
+            openssl(f"req {key} -keyout {name}.key -out csr -subj /CN={name}")
+            signer = f"-CA {issuer}.pem -CAkey {issuer}.key -CAcreateserial"
+            openssl(f"x509 -req -in csr {signer} -out {name}.pem -extfile extensions")
+        self.ca = directory / "ca.pem"
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context.load_cert_chain(directory / "gateway.pem", directory / "gateway.key")
+
+        #: While this is not set, neither data nor handshakes make progress.
+        self.flows = threading.Event()
+        self.flows.set()
+        self.stalled = []
+        proxies = [cluster.start_balancer(self.forward, tls=self) for _ in range(endpoints)]
+        self.urls = [f"https://{proxy.address}" for proxy in proxies]
+
+    def forward(self, data):
+        self.flows.wait(2 * SOON)
+        return data
+
+    def wrap_socket(self, connection, **options):
+        if not self.flows.is_set():
+            self.stalled.append(connection)
+            self.flows.wait(2 * SOON)
+        return self.context.wrap_socket(connection, **options)
+
+    def count_open(self):
+        """The number of stalled handshakes whose client has not closed the connection."""
+        states = [it.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) for it in self.stalled]
+        return states.count(b"\x01")  # established
+
+
+def proxy_uses_all_of_http(cluster):
+    """A client reads interim responses, chunk extensions and `Chunked`."""
+
+    def change(data):
+        if not data.startswith(b"HTTP/1.1 "):
+            return data
+        head, _, body = data.partition(b"\r\n\r\n")
+        head = re.sub(rb"content-length: \d+", b"transfer-encoding: Chunked", head)
+        chunks = b"%x;a=b\r\n%s\r\n0\r\n\r\n" % (len(body), body)
+        return b"HTTP/1.1 103 Early Hints\r\n\r\n" + head + b"\r\n\r\n" + chunks
+
+    program = cluster.start_program([cluster.start_balancer(change).url])
+    for _ in range(2):
+        program.lock("a", wait_ms=0).release()
 
 
 def waiting_request_is_stuck(cluster):

@@ -1,15 +1,11 @@
 """How long calls wait for a cluster that does not serve them. See `docs/clients/timeouts.md`."""
 
-import re
-import threading
 import time
 
 from program import LONG_TTL, SOON, until
 
 # Seconds for which a client retries, unless its caller wants to wait for longer.
 RETRY_TIME = 10
-# The number of simultaneous requests of a client, without its releases.
-TURNS = 32
 
 
 def no_node_has_ever_answered(cluster):
@@ -55,7 +51,6 @@ def outage_outlasts_time_limit(cluster):
     lock = program.lock("a", ttl_ms=LONG_TTL)
     # One of these sessions expires during the outage.
     calls = [program.wait_for("a", wait_ms=10_000, ttl_ms=ttl) for ttl in (4_000, 30_000)]
-    program.lock("b").release()  # This leaves an idle session.
     with cluster.outage():
         calls += [program.request("b", wait_ms=wait) for wait in (0, 0, 2_000)]
         for call in calls:
@@ -79,54 +74,25 @@ def outage_during_close(cluster):
     cluster.locks.clear()  # The waiter may stay until its TTL has passed.
 
 
-def callers_give_up_under_overload(cluster):
-    """While callers give up, a new call overtakes those that wait for a turn. None is forgotten."""
-    is_over = threading.Event()
-    sent = set()  # Each call has its own TTL, which identifies its request for a session.
+def commits_are_slow(cluster):
+    """A client keeps up with 200 calls per second although each response takes 400 ms."""
 
     def delay(data):
-        ttl = re.search(rb'"ttl_ms": ?(\d+)', data)
-        if ttl and b'"expires_in_ms"' not in data:
-            if LONG_TTL not in sent:
-                sent.add(int(ttl[1]))
-            is_over.wait(2)
+        if data.startswith(b"HTTP/1.1 "):
+            time.sleep(0.4)
         return data
 
     program = cluster.start_program([cluster.start_balancer(delay).url])
-    program.lock("first").release()  # From now on, no call has a time limit.
-    earlier = [program.request(f"a{nth}", ttl_ms=LONG_TTL + nth) for nth in range(1, 250)]
-    until(lambda: len(sent) > 1 + TURNS)
-
-    newest = program.request("newest", ttl_ms=LONG_TTL)
-    while LONG_TTL not in sent:
-        earlier.pop().send("cancel")
-        time.sleep(0.25)
-    assert len(sent) < len(earlier) - TURNS
-
-    is_over.set()
-    for call in [newest, *earlier]:
+    program.lock("first").release()
+    calls = []
+    for nth in range(3_000):
+        calls.append(program.request(f"a{nth}", ttl_ms=LONG_TTL, wait_ms=0))
+        time.sleep(0.005)
+    # With 32 requests in flight, most calls would use up their time in the client's queue.
+    for call in calls:
         assert "fence" in call.answer(), call.answer()
-
-
-def releases_have_more_turns(cluster):
-    """More releases than acquires can be in flight. Otherwise they pile up under overload."""
-    has_more = threading.Event()
-    turns = threading.Semaphore(TURNS)
-
-    def withhold(data):
-        if re.match(rb"DELETE |POST \S+/release", data):
-            if turns.acquire(blocking=False):
-                has_more.wait(2)  # After 3 s, the client would give the turn to another request.
-                turns.release()
-            else:
-                has_more.set()
-        return data
-
-    program = cluster.start_program([cluster.start_balancer(withhold).url])
-    locks = [program.lock(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(3 * TURNS)]
-    for release in [lock.send("release") for lock in locks]:
-        assert "error" not in program.answer(release)
-    assert has_more.is_set()
+    program.process.stdin.close()
+    assert program.process.wait(300) == 0
 
 
 def quota_of_sessions_is_used_up(cluster):
