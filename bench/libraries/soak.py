@@ -11,14 +11,12 @@ import os
 import random
 import select
 import shutil
-import ssl
 import sys
 import threading
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
-from http.client import HTTPSConnection
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 
@@ -35,9 +33,6 @@ events_max = 10000
 [snapshots]
 every_entries = 10000
 """
-# The number of ended sessions that a cluster remembers. No setting lowers it, and the workload
-# would take most of the run to reach it.
-ENDED_SESSIONS = 16384
 # The measurements. Between the second and the last quarter of the run, each may grow by 3% plus its
 # allowance in `NOISE` before the test reports a leak. `HEAP` has a limit per hour instead.
 HEAP = "allocated, MiB"
@@ -111,31 +106,6 @@ class Soak:
             if self.is_over.wait(random.expovariate(self.rate)):
                 return
             yield nth
-
-    def end_sessions(self, count):
-        """Opens and closes sessions, one at a time.
-
-        A burst would leave free memory in the nodes' heaps, in which a leak could hide.
-        """
-        deployment = self.deployment
-        port = deployment.api_ports[deployment.leader() - 1]
-        context = ssl.create_default_context(cafile=deployment.ca)
-        headers = {
-            "Authorization": f"Bearer {deployment.tokens[0]}",
-            "Content-Type": "application/json",
-        }
-
-        def call(method, path, body=None):
-            connection.request(method, path, body, headers)
-            response = connection.getresponse()
-            text = response.read()
-            assert response.status < 300, f"{method} {path} has failed: {text}"
-            return text
-
-        with closing(HTTPSConnection("127.0.0.1", port, context=context)) as connection:
-            for _ in range(count):
-                session = json.loads(call("POST", "/v1/sessions", "{}"))["session"]
-                call("DELETE", f"/v1/sessions/{session}")
 
     def at_redis_port(self, owner, *command):
         """Sends a command on a new connection with the second token, until a node answers."""
@@ -245,9 +215,6 @@ class Soak:
                 self.series[HEAP][CONTROL].append((minute, allocated))
 
     def run(self, minutes, programs):
-        if minutes >= MINUTES_MIN:
-            print("Filling the table of ended sessions", flush=True)
-            self.end_sessions(ENDED_SESSIONS)
         for program in programs:
             self.deployment.start(program, PROGRAMS[program])
         address = self.start_cache("cache 1")

@@ -1,46 +1,70 @@
-// Takes and releases the locks that standard input names; see ../README.md.
+// Takes and releases locks as standard input says; see ../README.md.
 package main
 
 import (
 	"bufio"
 	"context"
-	"crypto/tls"
 	"fmt"
 	"log"
+	"math"
 	"os"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/go-redsync/redsync/v4"
 	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
 	lockring "github.com/lockring/lockring/client/go"
 	"github.com/redis/go-redis/v9"
+	etcd "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
-type pair func(name string) (fence uint64, err error)
+type pair func(caller int, name string) (fence uint64, err error)
 
-var token = os.Getenv("LOCKRING_TOKEN")
+const callersMax = 256
 
-func withLockring() pair {
-	config := lockring.Config{Endpoints: os.Getenv("LOCKRING_ENDPOINTS"), Token: token}
-	client, err := lockring.New(config)
+func must[T any](value T, err error) T {
 	if err != nil {
 		log.Fatal(err)
 	}
-	return func(name string) (uint64, error) {
+	return value
+}
+
+func withLockring() pair {
+	client := must(lockring.NewFromEnv())
+	return func(_ int, name string) (uint64, error) {
 		lock, err := client.Lock(context.Background(), name)
 		if err != nil {
 			return 0, err
 		}
-		return uint64(lock.Fence()), lock.Unlock()
+		return lock.Fence(), lock.Unlock()
 	}
 }
 
-func withRedsync(port string) pair {
-	server := redis.Options{Addr: "127.0.0.1:" + port, Password: token, TLSConfig: &tls.Config{}}
-	locks := redsync.New(goredis.NewPool(redis.NewClient(&server)))
-	return func(name string) (uint64, error) {
-		mutex := locks.NewMutex(name)
+// Each caller keeps its session, so a lock takes no request for a lease.
+func withEtcd(address string) pair {
+	client := must(etcd.New(etcd.Config{Endpoints: []string{address}}))
+	var sessions [callersMax]*concurrency.Session
+	return func(caller int, name string) (uint64, error) {
+		if sessions[caller] == nil {
+			sessions[caller] = must(concurrency.NewSession(client))
+		}
+		mutex := concurrency.NewMutex(sessions[caller], name)
+		if err := mutex.Lock(context.Background()); err != nil {
+			return 0, err
+		}
+		return 0, mutex.Unlock(context.Background())
+	}
+}
+
+func withRedsync(address string) pair {
+	server := redis.NewClient(&redis.Options{Addr: address, PoolSize: callersMax})
+	locks := redsync.New(goredis.NewPool(server))
+	return func(_ int, name string) (uint64, error) {
+		delay := redsync.WithRetryDelay(time.Millisecond)
+		mutex := locks.NewMutex(name, redsync.WithTries(math.MaxInt), delay)
 		err := mutex.Lock()
 		if err == nil {
 			_, err = mutex.Unlock()
@@ -49,16 +73,38 @@ func withRedsync(port string) pair {
 	}
 }
 
+func load(run pair, callers, locks int, seconds float64) uint64 {
+	end := time.Now().Add(time.Duration(seconds * float64(time.Second)))
+	var count atomic.Uint64
+	var all sync.WaitGroup
+	for caller := range callers {
+		all.Go(func() {
+			for name := fmt.Sprint("load-", caller%locks); time.Now().Before(end); count.Add(1) {
+				must(run(caller, name))
+			}
+		})
+	}
+	all.Wait()
+	return count.Load()
+}
+
 func main() {
 	var run pair
-	if port := os.Getenv("REDIS_PORT"); port != "" {
-		run = withRedsync(port)
-	} else {
+	switch address := os.Getenv("ADDRESS"); os.Getenv("SYSTEM") {
+	case "etcd":
+		run = withEtcd(address)
+	case "Redis":
+		run = withRedsync(address)
+	default:
 		run = withLockring()
 	}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		begun := time.Now()
-		if fence, err := run(strings.Fields(lines.Text())[0]); err != nil {
+		var callers, locks int
+		var seconds float64
+		if _, err := fmt.Sscanf(lines.Text(), "load %d %d %f", &callers, &locks, &seconds); err == nil {
+			fmt.Println(load(run, callers, locks, seconds), time.Since(begun).Seconds())
+		} else if fence, err := run(0, strings.Fields(lines.Text())[0]); err != nil {
 			fmt.Printf("error %q\n", err)
 		} else {
 			fmt.Println(fence, time.Since(begun).Seconds())

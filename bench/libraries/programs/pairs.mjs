@@ -1,14 +1,15 @@
-// Takes and releases the locks that standard input names; see ../README.md.
-import { readFileSync } from "node:fs";
+// Takes and releases locks as standard input says; see ../README.md.
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
 import { Client } from "../../../client/typescript/dist/index.js";
 
-const { LOCKRING_ENDPOINTS, LOCKRING_TOKEN: token, LOCKRING_CACERT, REDIS_PORT } = process.env;
-const ca = readFileSync(LOCKRING_CACERT);
+const { SYSTEM, ADDRESS } = process.env;
+const from = (directory) =>
+  createRequire(new URL(`../../../target/${directory}/`, import.meta.url));
 
 function withLockring() {
-  const client = new Client(LOCKRING_ENDPOINTS, { token, ca });
+  const client = Client.fromEnv();
   return async (name, owner) => {
     const lock = await client.lock(name, { owner });
     await lock.release();
@@ -16,12 +17,27 @@ function withLockring() {
   };
 }
 
+function withEtcd() {
+  const { Etcd3, EtcdLockFailedError } = from("libraries")("etcd3");
+  const client = new Etcd3({ hosts: ADDRESS });
+  return async (name) => {
+    // This library cannot wait for a lock.
+    for (; ; await setTimeout(1)) {
+      try {
+        await (await client.lock(name).acquire()).release();
+        return 0;
+      } catch (error) {
+        if (!(error instanceof EtcdLockFailedError)) throw error;
+      }
+    }
+  };
+}
+
 function withRedlock() {
-  const require = createRequire(new URL("../../../target/tools/", import.meta.url));
-  const Redis = require("ioredis");
-  const Redlock = require("redlock").default;
-  const server = { host: "127.0.0.1", port: Number(REDIS_PORT), password: token, tls: { ca } };
-  const redlock = new Redlock([new Redis(server)]);
+  const Redis = from("tools")("ioredis");
+  const Redlock = from("tools")("redlock").default;
+  const retries = { retryCount: -1, retryDelay: 1, retryJitter: 0 };
+  const redlock = new Redlock([new Redis(`redis://${ADDRESS}`)], retries);
   return async (name) => {
     const lock = await redlock.acquire([name], 10_000);
     await lock.release();
@@ -29,11 +45,24 @@ function withRedlock() {
   };
 }
 
-const pair = REDIS_PORT ? withRedlock() : withLockring();
+const pair = ({ etcd: withEtcd, Redis: withRedlock }[SYSTEM] ?? withLockring)();
+
+async function load(callers, locks, seconds) {
+  const end = performance.now() + 1000 * seconds;
+  let count = 0;
+  const run = async (_, caller) => {
+    for (; performance.now() < end; count++) await pair(`load-${caller % locks}`);
+  };
+  await Promise.all(Array.from({ length: callers }, run));
+  return count;
+}
+
 for await (const line of createInterface(process.stdin)) {
   const begun = performance.now();
+  const [first, ...rest] = line.split(" ");
   try {
-    console.log(`${await pair(...line.split(" "))} ${(performance.now() - begun) / 1000}`);
+    const result = await (first === "load" ? load(...rest.map(Number)) : pair(first, ...rest));
+    console.log(`${result} ${(performance.now() - begun) / 1000}`);
   } catch (error) {
     console.log(`error ${error}`);
   }
