@@ -387,13 +387,12 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     }
 
     // Reject counters that are so large that they could overflow when later entries are applied.
-    let last_ended = ended.last_key().copied().unwrap_or(0);
     let highest = header
         .revision
         .max(header.fence_counter.last())
         .max(header.downtime.as_ref().map_or(0, |it| it.total_ms))
         .max(header.clock.0);
-    if highest.max(last_ended).max(header.deleted_epoch) > u64::MAX / 2 {
+    if highest.max(header.deleted_epoch) > u64::MAX / 2 {
         return Err(error("a number is too large"));
     }
 

@@ -127,7 +127,14 @@ impl LivenessRegistry {
             return None;
         }
         let cluster = sessions.transport.endpoints.cluster_number()?;
-        match self.add_session(sessions, cluster, session) {
+        let keep = |placeholder| {
+            let mut work = sessions.start_work();
+            sessions.spawn(async move {
+                let _ = timeout(LIFETIME_MIN, work.stopped()).await;
+                drop(placeholder);
+            });
+        };
+        match self.add_session(directory, cluster, session, keep) {
             Ok(entry) => Some(entry),
             Err(error) => {
                 log!(DEBUG, %error, "cannot create a liveness file");
@@ -136,12 +143,14 @@ impl LivenessRegistry {
         }
     }
 
-    /// Adds a session to the current file, or to a new one if that has been deleted.
+    /// Adds a session to the current file, or to a new one if that has been deleted. For a new
+    /// file, `keep` receives a blank entry, so that a caller does not create a file for each lock.
     fn add_session(
         &self,
-        sessions: &Sessions,
+        directory: impl FnOnce() -> io::Result<PathBuf>,
         cluster: u64,
         session: SessionId,
+        keep: impl FnOnce(Option<LivenessEntry>),
     ) -> io::Result<LivenessEntry> {
         let line = format!("{session}\n");
         let mut current = locked(&self.file);
@@ -152,15 +161,9 @@ impl LivenessRegistry {
         }
         let file = Arc::new(LivenessFile::create(&directory()?, cluster, session)?);
         *current = Arc::downgrade(&file);
-
-        // A blank line keeps the file, so that a caller does not create one for each lock.
-        let placeholder = file.add(&format!("{:1$}\n", "", LINE_BYTES - 1))?;
-        let mut work = sessions.start_work();
-        sessions.spawn(async move {
-            let _ = timeout(LIFETIME_MIN, work.stopped()).await;
-            drop(placeholder);
-        });
-        Ok(file.add(&line)?.expect("a new file is not deleted"))
+        let entry = file.add(&line)?.expect("a new file is not deleted");
+        keep(file.add(&format!("{:1$}\n", "", LINE_BYTES - 1))?);
+        Ok(entry)
     }
 }
 
@@ -441,11 +444,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let registry = LivenessRegistry::default();
         let session = SessionId::from_bits;
-        let add_session = |bits| {
-            registry
-                .add_session(directory.path(), 1, session(bits))
-                .unwrap()
-        };
+        let path = || Ok(directory.path().to_owned());
+        let add_session = |bits| registry.add_session(path, 1, session(bits), drop).unwrap();
         let ended = add_session(7);
         let alive = add_session(8);
         ended.remove();
@@ -464,7 +464,8 @@ mod tests {
     fn liveness_file_is_deleted_with_its_last_session() {
         let directory = tempfile::tempdir().unwrap();
         let registry = LivenessRegistry::default();
-        let add_session = || registry.add_session(directory.path(), 1, SessionId::from_bits(7));
+        let path = || Ok(directory.path().to_owned());
+        let add_session = || registry.add_session(path, 1, SessionId::from_bits(7), drop);
         let count = || files(directory.path(), 1).unwrap().len();
         let first = add_session().unwrap();
         first.remove();

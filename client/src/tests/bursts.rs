@@ -73,7 +73,7 @@ async fn callers_of_a_distant_cluster_hardly_wait_for_each_other() {
     let client = start();
     inject(ALWAYS, "", Delay(50, 50));
 
-    let caller = |nth| {
+    let caller = |nth: u64| {
         let client = client.clone();
         async move {
             pass(nth % 100).await;

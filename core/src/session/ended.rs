@@ -57,7 +57,7 @@ impl EndedSessions {
             ended.lost += usize::from(*number >= LOST);
         }
         ended.rows = rows;
-        (ended.rows.len() <= ENDED_SESSIONS_MAX).then_some(ended)
+        (ended.rows.len() <= ENDED_SESSIONS_MAX && ended.next < LOST / 2).then_some(ended)
     }
 
     pub(crate) fn cause(&self, session: SessionId) -> Option<SessionEndCause> {

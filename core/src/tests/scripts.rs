@@ -179,7 +179,7 @@ fn words(line: &str) -> Words<'_> {
 
 fn session_of(name: &str) -> SessionId {
     let number: u128 = name.strip_prefix('s').unwrap().parse().unwrap();
-    SessionId::from_bits(number << 96)
+    SessionId::from_bits(number << 112)
 }
 
 fn bounds(words: &Words<'_>) -> Bounds {

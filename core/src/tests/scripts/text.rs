@@ -56,7 +56,11 @@ pub(super) fn needs_event(outcome: &Outcome) -> bool {
 }
 
 pub(super) fn name_of(session: SessionId) -> String {
-    format!("s{}", session.to_bits() >> 96)
+    // A command that opens several sessions derives their IDs from that of the first.
+    match (session.to_bits() >> 112, (session.to_bits() >> 96) & 0xffff) {
+        (number, 0) => format!("s{number}"),
+        (number, nth) => format!("s{number}.{nth}"),
+    }
 }
 
 pub(super) fn outcome(outcome: &Outcome) -> String {
