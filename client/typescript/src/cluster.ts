@@ -287,7 +287,7 @@ export class Cluster {
       waitMs: isQueued ? waitMs : 0,
       // A single endpoint may be a load balancer, which would pass the probes to other nodes.
       isProbed: isQueued && this.nodes.length > 1,
-      isLimited: !isBatchable && !isQueued,
+      queueMs: isBatchable || isQueued ? 0 : leftMs,
       onSent: () => call.doubts!++,
     };
     const windowMs = Math.min(waitMs, isQueued ? WAIT_MS_PER_ATTEMPT : CONFIRM_MS);

@@ -43,8 +43,8 @@ export interface Request {
   isProbed?: boolean;
   /** Whether to use the connection pool that is dedicated to renewals. */
   isRenewal?: boolean;
-  /** Whether to wait for one of `LIMITED_CONNECTIONS_MAX` connections. */
-  isLimited?: boolean;
+  /** If set, the request waits up to this long for one of `LIMITED_CONNECTIONS_MAX` connections. */
+  queueMs?: number;
   /** Called when the request has a connection. */
   onSent?: () => void;
   /** Called with the response's status and headers. If this callback throws, the request fails. */
@@ -76,8 +76,10 @@ export class Node {
   /** The endpoint's path, which is prepended to the path of each request. Usually empty. */
   readonly #prefix: string;
   readonly #requests: Pool;
-  readonly #limited: Pool;
   readonly renewals: Pool;
+  /** The number of limited requests in flight, and the callbacks that admit the queued ones. */
+  #limited = 0;
+  readonly #queued = new Set<() => void>();
   /** For each request that is waiting for a lock, a callback that fails the request. */
   readonly #waiting = new Set<(error: unknown) => void>();
   #isProbing = false;
@@ -99,12 +101,12 @@ export class Node {
     this.url = url.origin + this.#prefix;
     this.connector = new Connector(url, certificates);
     this.#requests = new Pool(url.protocol, this.connector);
-    this.#limited = new Pool(url.protocol, this.connector, LIMITED_CONNECTIONS_MAX);
     this.renewals = new Pool(url.protocol, this.connector);
   }
 
   /** Sends one attempt of a request. `timeoutMs` starts when the request has a connection. */
   async send(request: Request, timeoutMs: number): Promise<RawResponse> {
+    if (request.queueMs) await this.#takeTurn(request.queueMs, request.signals ?? []);
     try {
       return await this.#exchange(request, timeoutMs);
     } catch (error) {
@@ -113,7 +115,38 @@ export class Node {
       // requests, so close the connections of the newest waiters, which will be retried.
       for (const socket of [...waitingSockets].slice(-DESCRIPTORS_TO_CONNECT)) socket.destroy();
       return await this.#exchange(request, timeoutMs);
+    } finally {
+      if (request.queueMs) this.#passTurn();
     }
+  }
+
+  /** The agent's `maxSockets` cannot do this, because it ignores connections that are pending. */
+  async #takeTurn(queueMs: number, signals: Signals): Promise<void> {
+    if (this.#limited < LIMITED_CONNECTIONS_MAX) {
+      this.#limited++;
+      return;
+    }
+    let admit!: () => void;
+    let cancelTimeout!: () => void;
+    const admitted = new Promise<void>((resolve, reject) => {
+      this.#queued.add((admit = resolve));
+      const expire = (): void => reject(new Timeout("timed out waiting for a connection"));
+      cancelTimeout = startTimeout(Math.min(queueMs, IDLE_MS_MAX), expire);
+    });
+    try {
+      await abortable(admitted, signals);
+    } catch (error) {
+      if (!this.#queued.delete(admit)) this.#passTurn();
+      throw error;
+    } finally {
+      cancelTimeout();
+    }
+  }
+
+  #passTurn(): void {
+    const [admit] = this.#queued;
+    if (this.#queued.delete(admit)) admit();
+    else this.#limited--;
   }
 
   /** Performs one HTTP request, and reads or streams its response. */
@@ -121,8 +154,7 @@ export class Node {
     const { method, content, waitMs, onPart, signals = [] } = request;
     throwIfAborted(signals);
 
-    const pool = request.isLimited ? this.#limited : this.#requests;
-    const agent = request.isRenewal ? this.renewals : pool;
+    const agent = request.isRenewal ? this.renewals : this.#requests;
     const headers = { ...request.headers, host: this.#host };
     const path = this.#prefix + request.path;
     // Avoid `http.request`: libraries such as global-agent wrap that function and replace the
@@ -143,10 +175,7 @@ export class Node {
       let sentAt: number;
       fail = reject;
       outgoing.on("error", reject);
-      // The connector has timeouts of its own, so a request can queue for a limited connection.
-      const isQueued = Object.keys(agent.requests).length > 0;
-      const connectMs = isQueued ? IDLE_MS_MAX : Math.min(timeoutMs, ATTEMPT_MS);
-      restartTimeout(connectMs, "DNS lookup or connection timed out");
+      restartTimeout(Math.min(timeoutMs, ATTEMPT_MS), "DNS lookup or connection timed out");
 
       outgoing.on("socket", (socket) => {
         socket.unref();
@@ -205,7 +234,6 @@ export class Node {
    */
   closeIdle(): void {
     this.#requests.closeIdle();
-    this.#limited.closeIdle();
     this.renewals.closeIdle();
   }
 
@@ -237,11 +265,9 @@ class Pool extends http.Agent {
   constructor(
     readonly protocol: string,
     connector: Connector,
-    maxSockets = Infinity,
   ) {
     super({
       keepAlive: true,
-      maxSockets,
       timeout: IDLE_MS_MAX,
       maxFreeSockets: IDLE_CONNECTIONS_MAX,
     });

@@ -179,7 +179,7 @@ describe("client", { concurrency: true }, () => {
     const faults = [
       loseResponse,
       () => ({ status: 503, body: "{}" }),
-      () => ({ status: 202, body: "{}" }),
+      () => ({ status: 202, body: JSON.stringify({ opened: { expires_in_ms: LONG_MS } }) }),
       () => ({ status: 409, body: '{"code": "stale_request"}' }),
     ];
     const keys = [];
@@ -307,6 +307,8 @@ describe("client", { concurrency: true }, () => {
       const lock = await client.lock("suspended");
       const { uptime } = os;
       os.uptime = () => uptime() + 10;
+      const { now } = Date;
+      Date.now = () => now() + 10_000;
       console.log(lock.signal.aborted);`);
     assert.equal(await line(), "true");
   });

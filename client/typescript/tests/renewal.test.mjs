@@ -35,7 +35,7 @@ describe("requests", { concurrency: true }, () => {
     const take = (_, n) => client.campaign(`burst-${n}`, "", { ttlMs: LONG_MS }).finally(count);
     const locks = Promise.all(Array.from({ length: 70 }, take));
     await until(() => granted + new Set(waits).size === 70);
-    assert.equal(new Set(waits).size, 16);
+    assert.equal(new Set(waits).size, 8);
     finishWaits();
     await Promise.all((await locks).map((lock) => lock.release()));
   });

@@ -118,6 +118,7 @@ mod tests {
         "InitCluster.single",
         "LeaseCheck.held",
         "OpenSession.no_expiry",
+        "RenewSessions.brief",
         "TransferLeader.to",
     ];
 
