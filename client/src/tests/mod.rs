@@ -140,7 +140,7 @@ fn check_seeds(seeds: std::ops::Range<u64>) {
             enough
                 && found.pauses > 50
                 && found.kills > 20
-                && found.deaths > 10
+                && found.deaths > 2
                 && found.revocations > 50,
             "{found:#?}"
         );

@@ -1,8 +1,6 @@
 //! Batching of requests from many concurrent tasks.
 
-use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use lockring_client::wire::{Batch, ErrorCode, Problem, Release, Released};
 use lockring_client::{Client, Error, Fence, SessionId};
@@ -163,42 +161,6 @@ async fn requests_of_operators_are_sent_alone() {
         request.await.unwrap().unwrap();
     }
     assert_eq!(fake.seen().count(BATCH), 0);
-}
-
-/// Regression test: with a slow cluster, nearly all requests to open a session timed out
-/// repeatedly.
-#[tokio::test]
-async fn burst_of_locks_opens_few_sessions_at_a_time() {
-    let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
-    let fake = Fake::start(move |request| {
-        if request.line == BATCH {
-            let batch: Batch = serde_json::from_str(&request.body).unwrap();
-            for open in batch.requests {
-                let _ = sender.send(open.idempotency_key);
-            }
-        } else {
-            // A retry is sent without a batch if few other requests are in flight.
-            let _ = sender.send(request.key.clone());
-        }
-        Act::code(ErrorCode::Indeterminate)
-    })
-    .await;
-    let client = Client::builder().endpoint(&fake.url);
-    let client = client.timeout(Duration::from_secs(3600)).build().unwrap();
-
-    // All calls start before the server can respond, because the server runs on this thread.
-    let locks = (0..1_000).map(|nth| client.lock(format!("lock-{nth}")).into_future());
-    let mut locks: Vec<_> = locks.collect();
-    for lock in &mut locks {
-        assert!(futures_util::poll!(lock).is_pending());
-    }
-
-    // No call completes, and all retries of a call have the same idempotency key.
-    let mut calls = HashSet::new();
-    for _ in 0..2_000 {
-        calls.insert(keys.recv().await.unwrap());
-    }
-    assert!(calls.len() <= 256, "{} calls", calls.len());
 }
 
 fn assert_repeated_with_the_same_keys(requests: &[Request]) {

@@ -109,7 +109,7 @@ fn naive_model_finds_planted_bugs() {
         Plant::LateReclaim,
     ] {
         planted::ON_THREAD.set(Some(plant));
-        assert!((1..=15).any(finds), "{plant:?}");
+        assert!((1..=SEEDS).any(finds), "{plant:?}");
     }
 }
 

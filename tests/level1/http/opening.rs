@@ -41,7 +41,7 @@ async fn opening_needs_an_id_and_a_unique_key() {
     let body = json!({ "session": ID, "open": {} });
     for refused in [
         node.post(ACQUIRE, &body.to_string()).await,
-        acquire(&node, "1", &body).await,
+        acquire(&node, "deploy-2027-01-05", &body).await,
     ] {
         assert_eq!(refused.problem(422, "invalid")["field"], "Idempotency-Key");
     }
@@ -53,6 +53,11 @@ async fn opening_needs_an_id_and_a_unique_key() {
 #[tokio::test]
 async fn request_that_arrives_after_the_close_takes_no_lock() {
     let node = Node::alone().await;
+    // The first request that needs feature level 2 raises the level.
+    let first = json!({ "session": OTHER_KEY, "open": {} }).to_string();
+    let other = "/v1/locks/other/acquire";
+    let granted = node.keyed("POST", other, OTHER_KEY, &first).await;
+    granted.success(200);
     node.call("DELETE", &format!("/v1/sessions/{ID}"), "").await;
     let late = acquire(&node, KEY, &json!({ "session": ID, "open": {} })).await;
     late.problem(410, "session_gone");
@@ -82,7 +87,7 @@ async fn brief_renewal_lists_only_the_sessions_with_news() {
     let (plain, revoked) = (node.session("plain").await, node.session("revoked").await);
     let body = json!({ "session": revoked }).to_string();
     node.post(ACQUIRE, &body).await.success(200);
-    let revoke = r#"{"reason":"maintenance"}"#;
+    let revoke = r#"{"reason":"maintenance","deadline_ms":60000}"#;
     node.post("/v1/locks/l/revoke", revoke).await.success(200);
 
     let body = json!({ "sessions": [plain, revoked, ID], "brief": true }).to_string();

@@ -569,10 +569,10 @@ async fn orderly_stop_releases_the_lock_unless_it_has_a_lock_delay() {
     let cluster = one_node().await;
     let caller = Caller::of(&cluster);
     for (prelude, signal, lock_delay, expected) in [
-        (":", Signal::TERM, "0", "released"),
-        ("trap 'exit 143' TERM", Signal::TERM, "0", "released"),
-        (":", Signal::INT, "0", "released"),
-        (":", Signal::HUP, "0", "released"),
+        (":", Signal::TERM, "0", "closed"),
+        ("trap 'exit 143' TERM", Signal::TERM, "0", "closed"),
+        (":", Signal::INT, "0", "closed"),
+        (":", Signal::HUP, "0", "closed"),
         ("trap 'kill -KILL $$' TERM", Signal::TERM, "0", "died"),
         (":", Signal::TERM, "1m", "died"),
     ] {

@@ -190,7 +190,7 @@ impl Log {
             return Op::Open(self.new_session(id));
         }
 
-        match self.rng.random_range(0..140) {
+        match self.rng.random_range(0..134) {
             126.. => self.opening(),
             123.. => self.release_by_owner(),
             112.. => self.reclaim(),

@@ -114,7 +114,7 @@ class LeaseTest {
       for (int i = 0; i < 300; i++) {
         client.lockAsync(A).thenCompose(Lease::closeAsync).thenRun(done::countDown);
       }
-      awaitQueue(256);
+      awaitQueue(300);
       first.close();
       done.await();
     } finally {
