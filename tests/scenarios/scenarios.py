@@ -68,9 +68,12 @@ def grant_is_lost_and_taken_away(cluster):
     """A client that repeats its request does not get a lease that has ended meanwhile."""
     for how in ("revoke", "break"):
         lost_grants = [1] * 1_000
-        lock = _start_behind_proxy(cluster, lost_grants).request("a", ttl_ms=3_000)
+        # The session is not renewed before its first response, so nothing may start meanwhile.
+        other = cluster.start_program()
+        other.lock("first").release()
+        lock = _start_behind_proxy(cluster, lost_grants).request("a", ttl_ms=5_000)
         until(lambda: cluster.fences("a"))
-        successor = cluster.start_program().wait_for("a")
+        successor = other.wait_for("a")
         cluster.take_away("a", how)
         successor.granted()
 

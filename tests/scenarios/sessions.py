@@ -111,7 +111,7 @@ def concurrent_calls_share_batches(cluster):
     program = cluster.start_program([cluster.start_balancer(change).url])
     program.lock("first").release()
     locks = [program.request(f"a{nth}", ttl_ms=LONG_TTL, wait_ms=0) for nth in range(200)]
-    too_long = program.request("a" * 70_000)
+    too_long = program.request("a" * 5_000)
     for lock in locks:
         lock.granted()
     assert "error" in too_long.answer()
@@ -234,6 +234,7 @@ def renewal_reports_end_of_wait(cluster):
     lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
     balancer = cluster.start_balancer(hide_cause)
     wait = cluster.start_program([balancer.url]).wait_for("busy", ttl_ms=15_000)
+    time.sleep(3)  # Renewals start when the cluster has confirmed the wait.
     _end_waiter(cluster)
     assert "operator" in wait.answer()["error"]
     lock.release()
@@ -254,6 +255,7 @@ def closing_reports_end_of_wait(cluster):
     lock = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
     balancer = cluster.start_balancer(hide_cause)
     wait = cluster.start_program([balancer.url]).wait_for("busy", ttl_ms=15_000)
+    time.sleep(3)  # Renewals start when the cluster has confirmed the wait.
     _end_waiter(cluster)
     lock.release()
     until(closing.is_set)

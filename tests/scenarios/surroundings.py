@@ -97,8 +97,12 @@ def hedging_opens_few_connections(cluster):
         time.sleep(6)  # The client has renewed once.
         gateway.flows.clear()
         until(lambda: gateway.stalled)
-        time.sleep(2.4)  # All hedged requests were sent. One retry may have followed.
-        assert 1 < gateway.count_open() <= most + 1, gateway.count_open()
+        counts = []
+        end = time.monotonic() + 2.4  # All hedged requests are sent. One retry may follow.
+        while time.monotonic() < end:
+            counts.append(gateway.count_open())
+            time.sleep(0.05)
+        assert 1 < max(counts) <= most + 1, counts
         gateway.flows.set()
         lock.run("release")
 
@@ -184,6 +188,7 @@ def waiting_request_is_stuck(cluster):
     lock = cluster.start_program().lock("a", permits=[1, 1], ttl_ms=LONG_TTL)
     program = cluster.start_program([cluster.start_balancer(freeze).url])
     wait = program.wait_for("a", permits=[1, 1], ttl_ms=10_000)
+    time.sleep(3)  # Renewals start when the cluster has confirmed the wait.
     lock.release()
     wait.granted()
     is_over.set()

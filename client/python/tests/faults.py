@@ -75,8 +75,6 @@ class FaultyProxy:
         host, port = url.split("//")[1].split(":")
         self.node = (host, int(port))
         self.faults = list(faults)
-        #: The requests whose responses `faults` replace.
-        self.faulty = b"/acquire "
         self.tls = tls
         self.is_silent = self.is_down = False
         self.connections = 0
@@ -104,7 +102,7 @@ class FaultyProxy:
             self.requests.append(request)
             node.sendall(request)
             response = node.recv(65536)
-            if self.faulty in request and self.faults:
+            if b"/acquire " in request and self.faults:
                 identity = re.search(rb"\r\nlockring-cluster: .*\n", response)[0]
                 response = self.faults.pop(0).replace(b"\r\n", identity, 1)
                 if response == CUT:

@@ -210,6 +210,8 @@ class CallersTest(unittest.TestCase):
 
     def test_only_a_wait_for_the_own_thread_or_task_gets_a_warning(self) -> None:
         lock = self.client.lock("nested", ttl=LONG, timeout=0.1)
+        # The cluster confirms a wait after a second.
+        queued = self.client.lock("nested", ttl=LONG, timeout=4)
 
         async def wait() -> None:
             with self.assertRaises(LockTimeout):
@@ -218,10 +220,10 @@ class CallersTest(unittest.TestCase):
         async def main() -> None:
             async with lock:
                 await asyncio.create_task(wait())
-                self.assertRaises(LockTimeout, in_thread, lock.acquire)
+                self.assertRaises(LockTimeout, in_thread, queued.acquire)
                 self.assertNotIn("deadlock", str(log.mock_calls))
                 await wait()
-                self.assertRaises(LockTimeout, self.client.lock("nested", timeout=0.1).acquire)
+                self.assertRaises(LockTimeout, queued.acquire)
                 self.assertEqual(str(log.mock_calls).count("deadlock"), 2)
 
         with mock.patch.multiple(

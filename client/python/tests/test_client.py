@@ -178,6 +178,7 @@ class ClientTest(unittest.TestCase):
         waiting = ThreadPoolExecutor().submit(next_lock.acquire)
         self.wait_until_queued("unsure")
         (session,) = next_lock._sessions()._open
+        wait_until(lambda: session.is_open)
         # As after a pause of the process. The cluster still has the session.
         call_soon(lambda: session.lose("test"))
         lock.release()
@@ -382,7 +383,6 @@ class ClientTest(unittest.TestCase):
 
     def test_quota_is_not_reported_as_a_busy_lock_object(self) -> None:
         proxy = FaultyProxy(ENDPOINTS[0], [LIMIT] * 1000)
-        proxy.faulty = b"POST /v1/sessions "
         lock = Client(proxy.url, timeout=2).lock("over-quota", timeout=0)
         with ThreadPoolExecutor(2) as threads:
             for block in [threads.submit(lock.__enter__) for _ in range(2)]:
