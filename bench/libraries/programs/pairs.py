@@ -18,7 +18,7 @@ if SYSTEM == "ZooKeeper":
 
     def pair(name, caller=0):
         if (name, caller) not in locks:
-            locks[name, caller] = client.Lock(f"/{name}")
+            locks[name, caller] = client.Lock(f"/kazoo/{name}")
         with locks[name, caller]:
             return 0
 elif SYSTEM == "Redis":
