@@ -1,9 +1,8 @@
 //! A minimal HTTP/1.1 client connection that carries one request at a time.
 //!
-//! A general-purpose HTTP client would add dozens of crates to every service that uses lockring. It
-//! would also use more CPU time, because it runs a task with two channels for each connection, and
-//! in benchmarks, the client competes for CPU with the servers on the same host. In this
-//! implementation, a request is a single write, and the calling task parses the response.
+//! With hyper's connection API, a single caller spends over 40% more CPU time on the requests of a
+//! lock, because each passes through a task and two channels. In this implementation, a request is
+//! a single write, and the calling task parses the response with hyper's parser, httparse.
 //!
 //! If the future of a request is dropped, the connection cannot be reused, and [`crate::Client`]
 //! closes it. If that request was waiting for a lock, the server removes the request from the

@@ -1,6 +1,6 @@
 """A minimal HTTP/1.1 client that supports only what requests to the nodes need.
 
-With h11, a lock costs a single caller @@H11@@ more CPU time, and faster parsers need a compiler.
+With h11, a lock costs a single caller over 30% more CPU time, and faster parsers need a compiler.
 """
 
 import asyncio
