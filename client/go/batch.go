@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"runtime"
 	"strings"
 	"sync"
 	"time"
@@ -31,6 +32,7 @@ type batcher struct {
 	mu                 sync.Mutex
 	unbatched, batches int       // the numbers in flight
 	queue              list.List // of *entry
+	isGathering        bool      // whether a batch is about to take its entries
 	hasTimer           bool
 }
 
@@ -88,7 +90,7 @@ func (c *cluster) attemptInBatch(ctx context.Context, r *request) (*node, error)
 	if r.method == "DELETE" {
 		b.queue.MoveToFront(element) // Other callers may be waiting for the locks.
 	}
-	c.startBatches(batchesMax)
+	c.startBatch(batchesMax)
 	b.mu.Unlock()
 
 	select {
@@ -113,18 +115,20 @@ func (c *cluster) attemptInBatch(ctx context.Context, r *request) (*node, error)
 	}
 }
 
-// startBatches sends queued requests while fewer than limit batches are in flight. The batcher's
-// mutex must be held.
-func (c *cluster) startBatches(limit int) {
+// startBatch sends queued requests if fewer than limit batches are in flight. The batcher's mutex
+// must be held.
+func (c *cluster) startBatch(limit int) {
 	b := &c.batcher
-	for ; b.queue.Len() > 0 && b.batches < limit; b.batches++ {
-		entries := make([]*entry, min(b.queue.Len(), entriesMax))
-		for i := range entries {
-			entries[i] = b.queue.Remove(b.queue.Front()).(*entry)
-		}
-		go c.sendBatch(entries)
+	if b.queue.Len() == 0 || b.isGathering {
+		return
 	}
-	if b.queue.Len() == 0 || b.hasTimer {
+	if b.batches < limit {
+		b.batches++
+		b.isGathering = true
+		go c.runBatch()
+		return
+	}
+	if b.hasTimer {
 		return
 	}
 
@@ -133,10 +137,34 @@ func (c *cluster) startBatches(limit int) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		if b.queue.Len() < entriesMax {
-			c.startBatches(withExtraMax)
+			c.startBatch(withExtraMax)
 		}
 		b.hasTimer = false
 	})
+}
+
+// runBatch yields before and after its batch, so that callers which are ready to run can queue
+// their requests. Otherwise, the first of them would each get a request of their own.
+func (c *cluster) runBatch() {
+	b := &c.batcher
+	runtime.Gosched()
+	b.mu.Lock()
+	entries := make([]*entry, min(b.queue.Len(), entriesMax))
+	for i := range entries {
+		entries[i] = b.queue.Remove(b.queue.Front()).(*entry)
+	}
+	b.isGathering = false
+	c.startBatch(batchesMax)
+	b.mu.Unlock()
+
+	if len(entries) > 0 {
+		c.sendBatch(entries)
+		runtime.Gosched()
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.batches--
+	c.startBatch(batchesMax)
 }
 
 func (c *cluster) sendBatch(entries []*entry) {
@@ -160,9 +188,4 @@ func (c *cluster) sendBatch(entries []*entry) {
 		result.node, result.batch, result.err = n, &r, err
 		e.done <- result
 	}
-
-	c.batcher.mu.Lock()
-	defer c.batcher.mu.Unlock()
-	c.batcher.batches--
-	c.startBatches(batchesMax)
 }
