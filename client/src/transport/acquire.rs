@@ -174,8 +174,9 @@ impl<'a, G: Grant> Acquiring<'a, G> {
 
         let started = Instant::now();
         request.timeout = self.deadline.saturating_duration_since(started);
-        // The endpoints may be wrong, which the caller must learn without a long wait.
-        if !self.transport.has_received_response() {
+        // The endpoints may be wrong, which the caller must learn without a long wait. Only a
+        // request that opens a session is certain to get an early response.
+        if request.effect.is_some() && !self.transport.has_received_response() {
             request.timeout = request.timeout.min(self.transport.timeouts.call);
         }
         let TimedResponse {

@@ -52,7 +52,7 @@ describe("faults", () => {
     const release = released.release();
     try {
       // The client notices the loss without an answer from a node.
-      await once(lost.signal, "abort");
+      if (!lost.signal.aborted) await once(lost.signal, "abort");
       await assert.rejects(lost.release(), LockLostError);
       await outage;
     } finally {
