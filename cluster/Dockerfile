@@ -22,7 +22,7 @@ EXPOSE 7420 7421
 ENTRYPOINT ["lockring"]
 CMD ["serve"]
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked -p lockring && cargo build --release --locked -p jepsen-lite

@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 thread_local! {
     static SEEDED_RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };

@@ -274,7 +274,7 @@ mod tests {
     use std::vec::Vec;
 
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::PagedMap;
 

@@ -11,7 +11,7 @@ use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Returns the random number generator for the component named `part`.
 pub(crate) fn rng(seed: u64, part: &str) -> StdRng {

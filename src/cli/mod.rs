@@ -157,7 +157,6 @@ const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 /// Parses the command line, runs the subcommand and returns its exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     // `this_program` starts processes through `/proc/self/exe`, so they would otherwise appear as
     // `exe` in `top`, `pgrep` and the OOM killer's log.

@@ -386,7 +386,7 @@ impl Identity {
     /// Creates a frame with a proof that this node has the key.
     fn prove(&self, kind: u8, nonce: &[u8], content: &impl Serialize) -> Frame {
         let content =
-            postcard::to_allocvec(content).expect("postcard can serialize every handshake message");
+            postcard::to_vec(content).expect("postcard can serialize every handshake message");
         let body = with_preamble(|body| {
             for mac in self.macs(kind, nonce, &content) {
                 body.put_slice(&mac.finalize().into_bytes());

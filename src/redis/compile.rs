@@ -111,7 +111,7 @@ pub(crate) fn compile_for_parent() -> io::Result<()> {
     let compiled = compiler.join().unwrap_or(Err(TOO_COMPLEX.into()));
 
     let mut output = io::stdout();
-    output.write_all(&postcard::to_allocvec(&compiled).map_err(io::Error::other)?)?;
+    output.write_all(&postcard::to_vec(&compiled).map_err(io::Error::other)?)?;
     output.flush()
 }
 

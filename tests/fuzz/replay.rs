@@ -3,7 +3,7 @@
 use std::fs;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Calls `target` with each file in the folder `corpus`, and then with `mutations` random mutations
 /// of these files.

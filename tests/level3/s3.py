@@ -97,7 +97,7 @@ def start_seaweedfs(stack):
                 s3.create_bucket(Bucket=BUCKET)
             s3.put_object(Bucket=BUCKET, Key="ready", Body="yes")
             return s3
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             time.sleep(0.2)
     raise RuntimeError(f"SeaweedFS has not started:\n{(directory / 'log').read_text()}")
 

@@ -142,7 +142,6 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
             await task
         proxy.is_silent = False
 
-    @unittest.skipIf(sys.version_info < (3, 11), "tasks do not count their cancellations")
     async def test_loss_does_not_hide_another_cancellation(self) -> None:
         with self.assertRaises(asyncio.CancelledError):
             async with self.client.lock("both", ttl=1):

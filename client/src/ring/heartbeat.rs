@@ -111,7 +111,7 @@ impl Heartbeat {
                     let extend = |old| (old != STOPPED).then(|| end.nanos().max(old));
                     let _ = self
                         .end
-                        .fetch_update(Ordering::AcqRel, Ordering::Acquire, extend);
+                        .try_update(Ordering::AcqRel, Ordering::Acquire, extend);
                 }
                 Err(error) => {
                     if let Some(cause) = error.session_lost() {

@@ -55,7 +55,7 @@ impl SlotGates {
         let gate = &self.gates[usize::from(slot)];
         let enter = |state| (state & CLOSED == 0).then_some(state + 1);
         gate.state
-            .fetch_update(Ordering::Acquire, Ordering::Relaxed, enter)
+            .try_update(Ordering::Acquire, Ordering::Relaxed, enter)
             .ok()?;
         Some(gate.epoch.load(Ordering::Relaxed))
     }

@@ -136,7 +136,7 @@ impl Fake {
 
 async fn accept(listener: TcpListener, act: Arc<Handler>, log: watch::Sender<Seen>) {
     let mut connections = JoinSet::new();
-    for connection in 0.. {
+    for connection in 0..usize::MAX {
         let (stream, _) = listener.accept().await.unwrap();
         connections.spawn(serve(stream, connection, act.clone(), log.clone()));
     }

@@ -1,12 +1,15 @@
 //! The serde serializer. It encodes containers itself, and leaves primitive values to postcard.
 
 use alloc::vec::Vec;
+use core::convert::Infallible;
 
 use postcard::ser_flavors::Flavor;
-use postcard::{Error, Result};
 use serde::{Serialize, Serializer, ser};
 
 use super::ZERO;
+
+type Error = postcard::SerializerError<Infallible, Infallible>;
+type Result<T, E = Error> = core::result::Result<T, E>;
 
 /// Appends values to `bytes`.
 pub(super) struct Encoder<'a> {
@@ -45,15 +48,17 @@ struct Append<'a>(&'a mut Vec<u8>);
 
 impl Flavor for Append<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         // Most numbers have one byte, which is not worth a call to `memcpy`.
         match bytes {
             [byte] => self.0.push(*byte),
@@ -63,7 +68,7 @@ impl Flavor for Append<'_> {
     }
 
     #[inline]
-    fn finalize(self) -> Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }
@@ -150,7 +155,7 @@ impl<'e, 'a> Serializer for &'e mut Encoder<'a> {
 
     #[inline]
     fn serialize_seq(self, length: Option<usize>) -> Result<Self> {
-        self.prefix(length.ok_or(Error::SerializeSeqLengthUnknown)?)
+        self.prefix(length.ok_or(Error::SeqLengthUnknown)?)
     }
 
     #[inline]
@@ -234,7 +239,8 @@ impl Fields<'_, '_> {
     fn write(&mut self, value: &(impl Serialize + ?Sized)) -> Result<()> {
         let start = self.encoder.bytes.len();
         value.serialize(&mut *self.encoder)?;
-        self.written = self.written.checked_add(1).ok_or(Error::WontImplement)?;
+        let too_many = || <Error as ser::Error>::custom("too many fields");
+        self.written = self.written.checked_add(1).ok_or_else(too_many)?;
 
         let bytes = &mut *self.encoder.bytes;
         if bytes[start..] != *ZERO {

@@ -105,7 +105,7 @@ fn values_without_structs_are_encoded_as_by_postcard() {
     let numbers = (200_u8, 300_u16, u64::MAX, u128::MAX, -1_i64, true, ());
     let containers = (Some("text"), None::<u8>, vec![Ok(1_u32), Err('x')]);
     let value = (numbers, containers);
-    let bytes = postcard::to_allocvec(&value).unwrap();
+    let bytes = postcard::to_vec(&value).unwrap();
     assert_eq!(encode(&value), bytes);
     assert_eq!(decode(&bytes), Ok(value));
 }

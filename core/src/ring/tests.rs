@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::format;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::MemberNumber;
 use super::point::{Points, owners, points};

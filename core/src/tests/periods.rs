@@ -6,7 +6,7 @@ use std::string::String;
 use std::vec::Vec;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{acquire_one_lease, entry, lock, session};
 use crate::*;

@@ -12,7 +12,7 @@ use std::format;
 use std::string::String;
 use std::vec::Vec;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::naive::Naive;
 use super::{bytes, short_or_thorough};

@@ -16,7 +16,7 @@ use std::format;
 use std::vec::Vec;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{bytes, entry, open, session};
 use crate::*;

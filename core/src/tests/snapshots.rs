@@ -4,7 +4,7 @@ use std::string::String;
 use std::vec::Vec;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{acquire, acquire_one_lease, apply_one, bytes, entry, open, release, session};
 use crate::limits;

@@ -442,7 +442,7 @@ fn check_ended_sessions(calls: &[Call], findings: &mut Findings) {
             .flat_map(|list| rows(call, list))
             .filter_map(|row| row["session"].as_str());
         let needs_session = ["renew", "acquire", "acquire-all", "release"].contains(&&*call.f);
-        let used = Some(call.session()).filter(|_| needs_session && !call.is_replayed());
+        let used = (needs_session && !call.is_replayed()).then(|| call.session());
         for session in listed.chain(used) {
             if let Some(end) = gone.get(session).filter(|end| call.start >= end.stop) {
                 let message = format!("{} succeeded for session {session}, which is gone", call.f);

@@ -89,7 +89,6 @@ enum Command {
 }
 
 /// Runs the command line and returns the exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use lockring_client::Method;
 use lockring_client::wire::{Certainty, ErrorCode, route};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde_json::json;

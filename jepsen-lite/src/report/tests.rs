@@ -1,6 +1,6 @@
 //! Reports of hand-written histories.
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::*;

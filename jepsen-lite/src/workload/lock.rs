@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use lockring_client::wire::ErrorCode;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::client::{Client, Outcome, Session};
 

@@ -2,7 +2,7 @@
 //! multiple locks, and two locks that are acquired in random order.
 
 use lockring_client::wire::route;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use serde_json::{Value, json};
 

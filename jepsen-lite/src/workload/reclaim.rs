@@ -5,7 +5,7 @@
 //! that have often ended by then.
 
 use lockring_client::wire::route;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Request, draft};

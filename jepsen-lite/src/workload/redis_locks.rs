@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::client::{Client, Reply, Resp, draft};
 use crate::history::{Event, Kind};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use lockring_client::wire::{TableParts, route};
 use lockring_client::{MemberName, Method, SlotRange};
-use rand::Rng;
+use rand::RngExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

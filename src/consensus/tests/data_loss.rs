@@ -190,7 +190,7 @@ async fn replica_that_differs_from_the_majority_stops() {
 
     // The states are compared every 200 ms of cluster time, which advances only with log entries.
     let busy = async {
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             granted(&cluster.nodes[&leader], session, &format!("lock-{number}")).await;
         }
     };

@@ -173,7 +173,7 @@ async fn stopped_node_is_dialed_with_pauses() {
     let session = open_session(&cluster.nodes[&leader], 60_000).await;
     let before = cluster.network.refused();
     let write = async {
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             granted(&cluster.nodes[&leader], session, &format!("lock-{number}")).await;
         }
     };

@@ -105,7 +105,7 @@ impl Load {
 async fn count(worker: usize, addresses: Arc<Mutex<Vec<String>>>, seen: Arc<Mutex<Seen>>) {
     let mut counters = [Counter::default(); KEYS];
     let mut connection = None;
-    for step in 0_usize.. {
+    for step in 0..usize::MAX {
         let begun = Instant::now();
         let key = format!("count:{worker}:{}", step % KEYS);
         let answer = async {

@@ -2,7 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// A request of either protocol has at most a little more than this.
 pub(crate) const REQUEST_BYTES: usize = 1_040_000;

@@ -13,7 +13,7 @@ use jepsen_lite::{Cluster, short_or_thorough, wait_for};
 use lockring::storage::IdentityFile;
 use lockring::storage::disk::RealDisk;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::calls::{Caller, Granted};
 use crate::support::{lockring_command, one_node_with};

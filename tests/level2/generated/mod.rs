@@ -30,7 +30,7 @@ async fn run(folder: &TempDir, program: &str, arguments: &[&str]) -> String {
     let tools = tools();
     let path = std::env::var("PATH").unwrap();
     let path = format!(
-        "{0}/python/bin:{0}/node_modules/.bin:{path}",
+        "{0}/bin:{0}/python/bin:{0}/node_modules/.bin:{path}",
         tools.display()
     );
     let mut command = isolated_command(program);

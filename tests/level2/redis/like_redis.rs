@@ -8,7 +8,7 @@ use std::process::Stdio;
 use jepsen_lite::{Cluster, isolated_command};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redis::aio::MultiplexedConnection;
 use redis::{Value, cmd};
 use tempfile::TempDir;

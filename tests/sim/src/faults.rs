@@ -232,8 +232,8 @@ impl Nemesis {
 
     fn plan_power_cut(&mut self, world: &mut World, at: usize) {
         let all = self.rng.happens_per_million(200_000);
-        for victim in 0..world.nodes.len() {
-            let Some(process) = &world.nodes[victim].process else {
+        for (victim, node) in world.nodes.iter().enumerate() {
+            let Some(process) = &node.process else {
                 continue;
             };
             if victim == at || all {

@@ -91,7 +91,7 @@ def contend(own):
             if held < end:
                 print(f"{name} {held} {end} {library}\n", end="", flush=True)
             release()
-        except (redis.RedisError, redis_lock.NotAcquired):
+        except redis.RedisError, redis_lock.NotAcquired:
             time.sleep(0.01)
 
 

@@ -363,11 +363,7 @@ async def cancel_on(notice: Notice, coroutine: Awaitable[T]) -> Optional[T]:
 
 
 async def with_timeout(seconds: float, coroutine: Awaitable[T]) -> T:
-    """Runs a coroutine. After `seconds`, cancels the coroutine and raises `TimeoutError`.
-
-    Unlike `asyncio.wait_for` before Python 3.12, this function never swallows a cancellation of its
-    caller.
-    """
+    """Runs a coroutine. After `seconds`, cancels the coroutine and raises `TimeoutError`."""
     task = create_task(coroutine)
     try:
         if await completes_within(seconds, task):

@@ -38,7 +38,7 @@ try:
     for _function in (_libc.send, _libc.recv):
         _function.argtypes = [ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t, ctypes.c_int]
         _function.restype = ctypes.c_ssize_t
-except (AttributeError, ImportError, OSError, TypeError):  # Windows, or another interpreter
+except AttributeError, ImportError, OSError, TypeError:  # Windows, or another interpreter
     Socket = socket.socket
 else:
 

@@ -85,7 +85,7 @@ class Lease:
         """
         try:
             PERIOD.check(period)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             self.release()
             raise
         if call := self._acquisition.release(milliseconds(period)):
@@ -248,9 +248,7 @@ class _Interruption:
         assert task is not None, "`async with` runs in a task"
         self._task = task
         self._has_cancelled = False
-        self._earlier_cancellations = 0
-        if sys.version_info >= (3, 11):
-            self._earlier_cancellations = task.cancelling()
+        self._earlier_cancellations = task.cancelling()
         self._watch = asyncio.ensure_future(self._run(lost))
 
     async def _run(self, lost: Notice) -> None:
@@ -263,9 +261,7 @@ class _Interruption:
         self._watch.cancel()
         if not self._has_cancelled:
             return False
-        pending = 0
-        if sys.version_info >= (3, 11):
-            pending = self._task.uncancel()
+        pending = self._task.uncancel()
         # If more cancellations are pending than at the start, something else has canceled the task
         # too, and its `CancelledError` must propagate.
         is_only_ours = pending <= self._earlier_cancellations

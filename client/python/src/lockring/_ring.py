@@ -312,7 +312,7 @@ class Member:
                     if event := run(events.asend(None)):
                         with self._changed:
                             self._apply(event)
-            except (Error, LookupError):
+            except Error, LookupError:
                 # `LookupError` means that an event lacks a field, so it is not from a lockring
                 # node.
                 time.sleep(_RETRY_DELAY)

@@ -54,8 +54,6 @@ class Tls:
             context = ssl.create_default_context(cafile=self._cafile)
         else:
             context = ssl.create_default_context(cadata=self._ca)
-        # An intermediate certificate can be the only CA. Python 3.9 lacks a name for the flag.
-        context.verify_flags |= getattr(ssl, "VERIFY_X509_PARTIAL_CHAIN", 0x80000)
 
         if self._certfile is not None:
             context.load_cert_chain(self._certfile, self._keyfile, password)

@@ -7,7 +7,7 @@ import pytest
 from .testing import Node
 
 
-@pytest.fixture  # type: ignore[untyped-decorator]  # mypy skips pytest, see pyproject.toml
+@pytest.fixture
 def lockring_node() -> Iterator[Node]:
     """Starts a real node for this test, with `client`, `endpoint` and `take_away(name)`."""
     with Node() as node:

@@ -5,7 +5,7 @@ use std::string::String;
 use std::vec::Vec;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::{lock, session};
 use crate::machine::Bounds;

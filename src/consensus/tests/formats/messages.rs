@@ -101,9 +101,9 @@ pub(super) fn handshake() -> Vec<(&'static str, Vec<u8>)> {
     let hello = identity.hello(&target, Purpose::Calls(1));
     vec![
         ("connection", hello::FORMAT.to_be_bytes().to_vec()),
-        ("hello", postcard::to_allocvec(&hello).unwrap()),
-        ("welcome", postcard::to_allocvec(&welcome).unwrap()),
-        ("rejections", postcard::to_allocvec(&rejections()).unwrap()),
+        ("hello", postcard::to_vec(&hello).unwrap()),
+        ("welcome", postcard::to_vec(&welcome).unwrap()),
+        ("rejections", postcard::to_vec(&rejections()).unwrap()),
     ]
 }
 

@@ -1,7 +1,7 @@
 //! Tests which events are deleted when the history exceeds its limits.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 
