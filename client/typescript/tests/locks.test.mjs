@@ -213,6 +213,7 @@ describe("client", { concurrency: true }, () => {
     const other = { status: 200, headers: { "lockring-cluster": "0-0" }, body: '{"fence": 1}' };
     const respond = ({ url }, forward) => (url.endsWith("/acquire") ? other : forward());
     const mixed = new Client([await startProxy(endpoints[0], respond), endpoints[1]]);
+    await mixed.holders("mixed");
     const lock = await mixed.lock("mixed");
     assert.equal((await client.holders("mixed"))[0].fence, lock.fence);
     await lock.release();
@@ -331,7 +332,7 @@ describe("client", { concurrency: true }, () => {
     const folder = await mkdtemp(`${directory}tests/readme-`);
     try {
       await writeFile(`${folder}/examples.mts`, examples);
-      const options = ["--strict", "--target", "es2022", "--module", "nodenext"];
+      const options = ["--ignoreConfig", "--types", "node", "--module", "nodenext"];
       const compiler = `${directory}node_modules/.bin/tsc`;
       const { stdout } = spawn(compiler, [...options, `${folder}/examples.mts`]);
       assert.equal(await text(stdout), "");

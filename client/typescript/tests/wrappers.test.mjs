@@ -10,7 +10,7 @@ import { endpoints, LONG_MS, runNode, startProxy, temporaryFolder } from "./clus
 const CREATE = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=test -keyout key -out cert";
 const WRAPPERS = {
   // msw uses the same interceptors.
-  nock: `require("nock")("https://pay.example").get("/").reply(200);`,
+  nock: `require("nock").default("https://pay.example").get("/").reply(200);`,
   // No request may go to this proxy.
   "global-agent": `require("global-agent").bootstrap();
     GLOBAL_AGENT.HTTP_PROXY = "http://127.0.0.1:1";`,
