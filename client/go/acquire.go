@@ -19,6 +19,9 @@ const (
 	// pollIntervalMin prevents a busy loop with a node that is shutting down, which responds
 	// immediately that a request is still queued.
 	pollIntervalMin = 50 * time.Millisecond
+	// recheckInterval is how often a call without a connection asks whether it is still queued.
+	// Renewals do not report a lease that has started and ended between two of them.
+	recheckInterval = 25 * time.Second
 	// sessionsPerTryMax is how many sessions a non-waiting call opens before it fails, if each
 	// session is lost before the lock is granted.
 	sessionsPerTryMax = 3
@@ -436,11 +439,21 @@ func (s *session) waitInQueue(ctx context.Context, r *request, name string) erro
 	})
 	defer logHolders.Stop()
 
-	select {
-	case waitPermits() <- struct{}{}:
-		defer func() { <-waitPermits() }()
-	case <-time.After(s.waitLeft()): // The node now responds immediately.
-	case <-ctx.Done():
+	for isReady := false; !isReady; {
+		left := s.waitLeft()
+		select {
+		case waitPermits() <- struct{}{}:
+			defer func() { <-waitPermits() }()
+			isReady = true
+		case <-time.After(min(left, recheckInterval)):
+			if left <= recheckInterval {
+				isReady = true // The node now responds immediately.
+			} else if err := c.cluster.call(ctx, r); err != errQueued {
+				return err
+			}
+		case <-ctx.Done():
+			isReady = true
+		}
 	}
 
 	r.kind = kindWait

@@ -87,7 +87,7 @@ func (c *cluster) attemptInBatch(ctx context.Context, r *request) (*node, error)
 	b := &c.batcher
 	e := &entry{r.method, r.path, r.key, r.content, make(chan entryResult, 1)}
 	element := b.queue.PushBack(e)
-	if r.method == "DELETE" {
+	if r.method == "DELETE" || strings.HasSuffix(r.path, "/release") {
 		b.queue.MoveToFront(element) // Other callers may be waiting for the locks.
 	}
 	c.startBatch(batchesMax)

@@ -185,7 +185,7 @@ func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool,
 		if !slices.ContainsFunc(c.nodes, func(n *node) bool { return failures[n] != errForeign }) {
 			return true, ErrOtherCluster
 		}
-	case ctx.Err() == context.DeadlineExceeded && n != nil && r.kind == kindPlain &&
+	case ctx.Err() == context.DeadlineExceeded && n != nil && r.kind < kindWait &&
 		now()-started > slowAfter:
 		// Treat the node as failed. Otherwise, callers whose deadlines are shorter than
 		// attemptTimeout would keep trying an unresponsive node and never fail over.

@@ -68,7 +68,12 @@ SCENARIOS = {
     if scenario.__module__ == module.__name__ and name[0] != "_"
 }
 # These scenarios need all of the host's resources, so they run one at a time, after the others.
-HEAVY = {"many_locks_are_held", "many_locks_outlast_the_leader", "many_requests_wait"}
+HEAVY = {
+    "grant_ends_between_renewals",
+    "many_locks_are_held",
+    "many_locks_outlast_the_leader",
+    "many_requests_wait",
+}
 # This scenario counts the threads of a JVM. It runs for other clients only if --only selects it.
 ONLY_JAVA = {"many_locks_outlast_the_leader"}
 

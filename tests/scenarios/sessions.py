@@ -222,6 +222,34 @@ def operator_ends_wait(cluster):
     lock.release()
 
 
+def completion_goes_first(cluster):
+    """A release with a period overtakes the requests that are queued in the client."""
+    flows = threading.Event()
+    releases = []
+
+    def change(data):
+        if b"/release" in data:
+            releases.append(data)
+        flows.wait(SOON)
+        return data
+
+    flows.set()
+    program = cluster.start_program([cluster.start_balancer(change).url])
+    job = program.lock("job", ttl_ms=LONG_TTL)
+    flows.clear()
+    locks = []
+    for nth in range(60):
+        locks.append(program.request(f"a{nth}", ttl_ms=LONG_TTL, wait_ms=0))
+        time.sleep(0.02)
+    completion = job.send("complete", period_ms=1)
+    time.sleep(0.3)
+    flows.set()
+    assert "error" not in program.answer(completion)
+    assert b"/acquire" not in releases[0].partition(b"/release")[0]
+    for lock in locks:
+        lock.granted().release()
+
+
 def renewal_reports_end_of_wait(cluster):
     """A wait also fails if only a renewal says that an operator has ended its session."""
     connection = threading.local()  # The proxy has a thread for each.

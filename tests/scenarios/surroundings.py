@@ -425,3 +425,22 @@ def many_requests_wait(cluster):
         assert "fence" in wait.answer(), wait.answer()
     program.process.stdin.close()
     assert program.process.wait(300) == 0
+
+
+def grant_ends_between_renewals(cluster):
+    """A waiter without a connection tries again if it has missed its whole lease."""
+    other = cluster.start_program()
+    busy, job = (other.lock(name, ttl_ms=LONG_TTL) for name in ("busy", "job"))
+    program = cluster.start_program()
+    for _ in range(600):
+        program.request("busy", shared=True, ttl_ms=LONG_TTL)
+    until(lambda: cluster.waiting("busy") == 600)
+    time.sleep(5)
+    wait = program.wait_for("job", ttl_ms=LONG_TTL, max_hold_ms=2_000)
+    time.sleep(3)
+    job.release()
+    time.sleep(45)
+    assert "fence" in wait.answer()
+    program.process.kill()
+    busy.release()
+    cluster.locks.clear()  # The waiters may stay until their TTL has passed.

@@ -33,6 +33,12 @@ class OpeningTest(unittest.TestCase):
             # An election in between adds requests.
             self.assertEqual(min(requests() for _ in range(5)), 3)
 
+    def test_number_that_json_lacks_is_not_sent(self) -> None:
+        # It would make the cluster refuse the other requests of its batch, too.
+        with self.assertRaises(ValueError):
+            self.client.lock("a", permits=(1, float("inf"))).acquire()
+        self.assertEqual(self.count("Infinity"), 0)
+
     def test_release_reports_a_loss_that_no_renewal_has_found(self) -> None:
         with self.assertRaises(LockLost), self.client.lock("a", ttl=LONG):
             call("POST", "/v1/locks/a/break", {"reason": "test"})

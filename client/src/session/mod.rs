@@ -374,6 +374,8 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
+        // Pairs with the fence in the batcher.
+        std::sync::atomic::fence(Ordering::SeqCst);
         if !self.may_exist.load(Ordering::Relaxed) {
             return;
         }

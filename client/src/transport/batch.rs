@@ -11,7 +11,7 @@
 //! then the cluster is the bottleneck, and more batches would only overload it.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -105,7 +105,7 @@ impl Batcher {
             effect: request.effect.clone(),
         };
         // Releases go first, because other callers may be waiting for their locks.
-        if request.method == Method::Delete {
+        if request.method == Method::Delete || request.path.ends_with("/release") {
             state.queue.push_front(queued);
         } else {
             state.queue.push_back(queued);
@@ -221,13 +221,20 @@ impl Sender {
             count += 1;
         }
         // Take at least one request, even if it exceeds `BYTES_MAX`.
-        let batch = state.queue.drain(..count.max(1)).map(|queued| {
+        let batch = state.queue.drain(..count.max(1)).filter_map(|queued| {
+            // Set the flag first, so that a concurrent cancellation either sees it or is seen here.
             if let Some(effect) = queued.effect {
                 effect.store(true, Ordering::Relaxed);
+                fence(Ordering::SeqCst);
             }
-            (queued.entry, queued.caller)
+            (!queued.caller.is_closed()).then_some((queued.entry, queued.caller))
         });
-        Some(batch.unzip())
+        let (entries, callers): (Vec<_>, Vec<_>) = batch.unzip();
+        drop(state);
+        if entries.is_empty() {
+            return self.next();
+        }
+        Some((entries, callers))
     }
 }
 

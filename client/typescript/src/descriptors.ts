@@ -29,12 +29,14 @@ let latest = Promise.resolve();
 
 /**
  * Runs `wait` once a descriptor is available for it, or at the `performance.now()` time `until`.
+ * `wait` learns which of the two has happened.
+ *
  * The oldest caller goes first, because it is likely to get its lock first.
  */
 export async function withDescriptor<T>(
   until: number,
   signals: Signals,
-  wait: () => Promise<T>,
+  wait: (isInTime: boolean) => Promise<T>,
 ): Promise<T> {
   const earlier = latest;
   let leave!: () => void;
@@ -50,7 +52,7 @@ export async function withDescriptor<T>(
   }
 
   users++;
-  return wait().finally(() => users--);
+  return wait(leftMs() > 1).finally(() => users--);
 }
 
 /** Reserves a descriptor for a waiting request. Returns `false` if none is available. */

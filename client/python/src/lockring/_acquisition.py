@@ -55,6 +55,9 @@ _NOT_FREE = ("held", "wait_timeout", "delayed")
 # The minimum time between two requests of a wait. A node that is shutting down responds immediately
 # that the request is still queued, which would otherwise cause a busy loop.
 _POLL_INTERVAL = 0.05
+# How often a call without a connection asks whether it is still queued. Renewals do not report a
+# lease that has started and ended between two of them.
+_RECHECK_INTERVAL = 25.0
 # How often a `with` block that is past its timeout checks whether the block ahead of it has
 # acquired the lock.
 _MUTEX_CHECK_INTERVAL = 0.05
@@ -384,7 +387,13 @@ class Acquisition:
         limiter = _wait_limiter()
         # Once the wait has timed out, the node responds immediately.
         wait_end = time.monotonic() + operation.wait
-        has_permit = await limiter.acquire(lambda: wait_end - time.monotonic())
+        while True:
+            until = min(wait_end, time.monotonic() + _RECHECK_INTERVAL)
+            has_permit = await limiter.acquire(lambda: until - time.monotonic())
+            if has_permit or until == wait_end:
+                break
+            if (response := await self._run(operation)).status != 202:
+                return response
         try:
             operation.is_queued = True
             while True:

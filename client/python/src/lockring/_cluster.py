@@ -70,7 +70,7 @@ PROBE = Request("GET", "/healthz", {})
 
 
 #: Encodes JSON without spaces.
-to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False, allow_nan=False).encode
 
 
 class Operation:
@@ -277,7 +277,8 @@ class Cluster:
                 batcher.unbatched -= 1
 
         result: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        batcher.add((operation, result), is_release=operation.method == "DELETE")
+        is_release = operation.method == "DELETE" or operation.path.endswith("/release")
+        batcher.add((operation, result), is_release=is_release)
         try:
             # A batch has its own timeout, so a distant deadline needs no timer.
             if deadline.left() > _DISTANT or await completes_in_time(deadline.left, result):

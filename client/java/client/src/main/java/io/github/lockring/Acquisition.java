@@ -4,6 +4,7 @@ import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.DAYS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
 
 import java.time.Duration;
 import java.util.List;
@@ -30,6 +31,12 @@ final class Acquisition {
    * acquisition if the caller's wait time has elapsed.
    */
   private static final int RESTARTS_MAX = 3;
+
+  /**
+   * How often a call without a connection asks whether it is still queued. Renewals do not report a
+   * lease that has started and ended between two of them.
+   */
+  private static final long RECHECK_INTERVAL = SECONDS.toNanos(25);
 
   /**
    * The session that holds the locks, or empty if the locks were not free within the wait time.
@@ -172,7 +179,8 @@ final class Acquisition {
     session.awaitGrant(nextName(), call.result);
     var permit = cluster.waitLimiter.acquire();
     // Once the wait has timed out, the node responds immediately.
-    Threads.unlessDone(permit, waitLeft(), () -> permit.complete(false));
+    boolean endsSoon = waitLeft() <= RECHECK_INTERVAL;
+    Threads.unlessDone(permit, Math.min(waitLeft(), RECHECK_INTERVAL), () -> permit.complete(false));
     session
         .whileValid(call.result)
         .whenComplete(
@@ -181,8 +189,16 @@ final class Acquisition {
                 Threads.after(0, cluster.waitLimiter::release);
               }
             });
-    permit.thenRun(call::startWaiting);
-    return call.result;
+    permit.thenAccept(
+        hasPermit -> {
+          if (hasPermit || endsSoon) {
+            call.startWaiting();
+          } else {
+            call.start();
+          }
+        });
+    return call.result.thenCompose(
+        response -> response.status() == 202 ? waitInQueue(http) : completedFuture(response));
   }
 
   /**

@@ -36,6 +36,10 @@ final class Batcher {
 
   private final Cluster cluster;
   private final Deque<Call> queue = new ArrayDeque<>();
+
+  /** Bounds the connections of reads and large writes. */
+  private final Limiter others = new Limiter(32);
+
   private int unbatched;
   private int batches;
   private boolean hasTimer;
@@ -48,12 +52,23 @@ final class Batcher {
   void submit(Call call) {
     var request = call.request;
     if (request.method().equals("GET") || request.bytes() > ENTRY_BYTES_MAX) {
-      call.sendDirectly(() -> {});
+      sendLimited(call);
     } else if (enqueue(call)) {
       start(BATCHES_MAX);
     } else {
       call.sendDirectly(this::onUnbatchedDone);
     }
+  }
+
+  private void sendLimited(Call call) {
+    var permit = others.acquire();
+    call.result.whenComplete((response, error) -> permit.complete(false));
+    permit.thenAccept(
+        hasPermit -> {
+          if (hasPermit) {
+            call.sendDirectly(() -> Threads.after(0, others::release));
+          }
+        });
   }
 
   /** Queues a call, or returns false if it counts as sent on its own. */
@@ -62,7 +77,7 @@ final class Batcher {
       unbatched++;
       return false;
     }
-    if (call.request.method().equals("DELETE")) {
+    if (call.request.method().equals("DELETE") || call.request.path().endsWith("/release")) {
       queue.addFirst(call); // Other callers may be waiting for the locks.
     } else {
       queue.addLast(call);
