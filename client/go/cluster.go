@@ -123,7 +123,7 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 	var delay backoff
 
 	for ctx.Err() == nil && *spent < c.retryTimeoutOf(ctx, r) {
-		started := now()
+		started := time.Now()
 		attemptCtx, cancel := ctx, func() {}
 		if limit := c.retryTimeoutOf(ctx, r); limit != forever {
 			attemptCtx, cancel = context.WithTimeout(ctx, limit-*spent)
@@ -133,7 +133,7 @@ func (c *cluster) call(ctx context.Context, r *request) error {
 			delay.sleep(attemptCtx)
 		}
 		cancel()
-		*spent += now() - started
+		*spent += time.Since(started)
 
 		if isDone {
 			return err
@@ -164,7 +164,7 @@ func (c *cluster) await(ready <-chan struct{}, limit time.Duration) bool {
 // try makes one attempt at a request, and reports whether the call is finished, meaning that it
 // must not be retried.
 func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool, error) {
-	started, doubts := now(), r.doubts
+	started, doubts := time.Now(), r.doubts
 	n, err := c.attemptAnywhere(ctx, r)
 	if refusal, isRefusal := err.(*Error); isRefusal && refusal.isWithoutEffect {
 		r.doubts = max(r.doubts-1, doubts)
@@ -186,7 +186,7 @@ func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool,
 			return true, ErrOtherCluster
 		}
 	case ctx.Err() == context.DeadlineExceeded && n != nil && r.kind < kindWait &&
-		now()-started > slowAfter:
+		time.Since(started) > slowAfter:
 		// Treat the node as failed. Otherwise, callers whose deadlines are shorter than
 		// attemptTimeout would keep trying an unresponsive node and never fail over.
 		n.closeIdle()
