@@ -1,8 +1,8 @@
 //! Counts events per lock and per group, so that compaction can find those that exceed their
 //! limits. A *group* consists of the locks whose names share the prefix before the first `/`.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 
 use lockring_core::Event;
 
@@ -15,7 +15,10 @@ use super::{Options, row};
 /// events may be deleted, and are then reported as missing.
 #[derive(Clone, Debug)]
 pub(super) struct Counts {
+    options: Options,
     counters: Box<[u32]>,
+    /// The indexes of the counters that exceed their limits.
+    over_limit: HashSet<usize>,
     /// For each counter, the number of events that the current compaction pass may still delete.
     /// When a pass starts, this is the amount by which the counter exceeds its limit.
     ///
@@ -32,20 +35,23 @@ const COUNTERS: usize = 1 << 18;
 /// A group is compacted only if it has more events than `events_max` divided by this.
 const GROUP_SHARE_DIVISOR: u64 = 4;
 
-impl Default for Counts {
-    fn default() -> Self {
+impl Counts {
+    pub(super) fn new(options: Options) -> Self {
         Self {
+            options,
             counters: vec![0; COUNTERS].into_boxed_slice(),
+            over_limit: HashSet::new(),
             excess: HashMap::new(),
         }
     }
-}
 
-impl Counts {
     pub(super) fn add(&mut self, events: &[Event]) {
         for hash in events.iter().flat_map(row::hashes_of) {
             let count = &mut self.counters[counter_index(hash)];
             *count = count.saturating_add(1);
+            if self.above_limit(hash) == 1 {
+                self.over_limit.insert(counter_index(hash));
+            }
         }
     }
 
@@ -53,7 +59,15 @@ impl Counts {
         u64::from(self.counters[counter_index(hash)])
     }
 
+    /// The number of events by which a counter exceeds its limit.
+    fn above_limit(&self, hash: u32) -> u64 {
+        self.of(hash).saturating_sub(limit_of(hash, &self.options))
+    }
+
     pub(super) fn remove_one(&mut self, hash: u32) {
+        if self.above_limit(hash) == 1 {
+            self.over_limit.remove(&counter_index(hash));
+        }
         let count = &mut self.counters[counter_index(hash)];
         *count = count.saturating_sub(1);
         if let Entry::Occupied(mut excess) = self.excess.entry(counter_index(hash)) {
@@ -65,18 +79,10 @@ impl Counts {
     }
 
     /// Records which locks and groups exceed their limits, and by how many events.
-    pub(super) fn compute_excess(&mut self, options: &Options) {
-        self.excess = self
-            .counters
-            .iter()
-            .map(|count| u64::from(*count))
-            // A counter's index is even or odd like its hashes, so the index can serve as a hash.
-            .zip(0..)
-            .filter_map(|(count, hash)| {
-                let excess = count.checked_sub(limit_of(hash, options))?;
-                (excess > 0).then_some((counter_index(hash), excess))
-            })
-            .collect();
+    pub(super) fn compute_excess(&mut self) {
+        // A counter's index is even or odd like its hashes, so the index can serve as a hash.
+        let excess = |index: &usize| (*index, self.above_limit(*index as u32));
+        self.excess = self.over_limit.iter().map(excess).collect();
     }
 
     pub(super) fn has_excess(&self) -> bool {
@@ -84,7 +90,8 @@ impl Counts {
     }
 
     pub(super) fn is_in_excess(&self, hash: u32) -> bool {
-        self.excess.contains_key(&counter_index(hash))
+        // The first check is implied by the second, but much cheaper.
+        self.above_limit(hash) > 0 && self.excess.contains_key(&counter_index(hash))
     }
 }
 

@@ -103,7 +103,7 @@ pub(super) struct Store {
 }
 
 /// The store's in-memory state.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 struct State {
     /// The last revision that is recorded or in a known gap. Persisted under [`KEY_LAST`].
     last_revision: u64,
@@ -119,7 +119,7 @@ struct State {
     ///
     /// The map's keys are the groups' [`counter_index`] values. Persisted under [`KEY_GROUPS`].
     groups_compacted_up_to: BTreeMap<usize, u64>,
-    /// The key of the last row that compaction examined_key, or 0 before a new pass.
+    /// The key of the last row that compaction examined, or 0 before a new pass.
     compaction_cursor: u64,
     /// The total number of stored events.
     events: u64,
@@ -148,7 +148,11 @@ impl Store {
             last_revision: stored(KEY_LAST)?,
             newest_row: stored(KEY_NEWEST)?,
             compacted_up_to: stored(KEY_COMPACTED)?,
-            ..State::default()
+            gaps: Gaps::default(),
+            groups_compacted_up_to: BTreeMap::new(),
+            compaction_cursor: 0,
+            events: 0,
+            counts: Counts::new(options),
         };
         if let Some(gaps) = db.get(KEY_GAPS)? {
             state.gaps = codec::decode(&gaps)?;
@@ -345,7 +349,7 @@ impl Store {
 
         if state.compaction_cursor == 0 || !state.counts.has_excess() {
             state.compaction_cursor = 0;
-            state.counts.compute_excess(&self.options);
+            state.counts.compute_excess();
         }
 
         let from = state.compaction_cursor.max(state.gaps.floor()) + 1;
@@ -362,7 +366,8 @@ impl Store {
             let is_behind = state.events > self.catch_up_threshold();
             let has_done_enough = rows_compacted >= ROWS_COMPACTED_MAX || nth >= ROWS_EXAMINED_MAX;
             let must_catch_up = is_behind && state.counts.has_excess();
-            if has_done_enough && !must_catch_up {
+            let is_finished = !state.counts.has_excess() && empty_row.is_none();
+            if is_finished || (has_done_enough && !must_catch_up) {
                 break;
             }
 
