@@ -439,20 +439,26 @@ func (s *session) waitInQueue(ctx context.Context, r *request, name string) erro
 	})
 	defer logHolders.Stop()
 
-	for isReady := false; !isReady; {
-		left := s.waitLeft()
+	// This goroutine keeps the call's place in the queue for permits during the rechecks.
+	ready := make(chan struct{})
+	timedOut := time.After(s.waitLeft())
+	go func() {
 		select {
 		case waitPermits() <- struct{}{}:
-			defer func() { <-waitPermits() }()
+			context.AfterFunc(ctx, func() { <-waitPermits() })
+		case <-timedOut: // The node now responds immediately.
+		case <-ctx.Done():
+		}
+		close(ready)
+	}()
+	for isReady := false; !isReady; {
+		select {
+		case <-ready:
 			isReady = true
-		case <-time.After(min(left, recheckInterval)):
-			if left <= recheckInterval {
-				isReady = true // The node now responds immediately.
-			} else if err := c.cluster.call(ctx, r); err != errQueued {
+		case <-time.After(recheckInterval):
+			if err := c.cluster.call(ctx, r); err != errQueued {
 				return err
 			}
-		case <-ctx.Done():
-			isReady = true
 		}
 	}
 

@@ -125,7 +125,7 @@ class _TlsGateway:
         key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
         openssl(f"req -x509 {key} -keyout root.key -out root.pem -subj /CN=root")
         for name, issuer, extensions in [
-            ("ca", "root", "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign"),
+            ("ca", "root", "basicConstraints=critical,CA:TRUE"),
             ("gateway", "ca", "subjectAltName=IP:127.0.0.1"),
         ]:
             (directory / "extensions").write_text(extensions)

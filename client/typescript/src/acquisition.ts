@@ -32,11 +32,6 @@ const WAIT_MS_MAX = 86_400_000;
  * immediately that the request is still queued, which would otherwise cause a busy loop.
  */
 const POLL_INTERVAL_MS = 50;
-/**
- * How often a call without a connection asks whether it is still queued. Renewals do not report a
- * lease that has started and ended between two of them.
- */
-const RECHECK_MS = 25_000;
 /** How many times a lost session is still replaced after `waitMs` has elapsed. */
 const LATE_REPLACEMENTS_MAX = 2;
 /**
@@ -213,21 +208,21 @@ export class Acquisition {
   }
 
   /** Resends a request that has joined the queue of a lock, until it has a result. */
-  async #poll(session: Session, call: Call, granted: AbortSignal): Promise<Response<Grant>> {
+  #poll(session: Session, call: Call, granted: AbortSignal): Promise<Response<Grant>> {
     const signals = (call.signals = [...this.#signals(session), granted]);
-    for (;;) {
-      const until = Math.min(this.#endsAt, performance.now() + RECHECK_MS);
-      const response = await withDescriptor(until, signals, async (isInTime) => {
-        call.isQueued = isInTime || until === this.#endsAt;
-        for (;;) {
-          const nextAt = performance.now() + POLL_INTERVAL_MS;
-          const response = await session.call<Grant>(call);
-          if (response.status !== 202 || !call.isQueued) return response;
-          await sleep(nextAt - performance.now(), signals);
-        }
-      });
-      if (response.status !== 202) return response;
-    }
+    const resend = async (): Promise<Response<Grant> | undefined> => {
+      const response = await session.call<Grant>(call);
+      return response.status === 202 ? undefined : response;
+    };
+    return withDescriptor(this.#endsAt, signals, resend, async () => {
+      call.isQueued = true;
+      for (;;) {
+        const nextAt = performance.now() + POLL_INTERVAL_MS;
+        const response = await resend();
+        if (response) return response;
+        await sleep(nextAt - performance.now(), signals);
+      }
+    });
   }
 
   /** Builds an acquire request, which opens the session unless that is open. */

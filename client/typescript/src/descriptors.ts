@@ -9,12 +9,17 @@
 import { readdirSync, readFileSync } from "node:fs";
 
 import { performance } from "./timers.js";
-import { sleep, type Signals, TIMER_MS_MAX } from "./waiting.js";
+import { sleep, type Signals } from "./waiting.js";
 
 /** How long the number of free descriptors is cached. */
 const CACHE_MS = 100;
 /** This many requests can wait without a look at `/proc`. */
 const UNCHECKED_MAX = 16;
+/**
+ * How often a call without a connection asks whether it is still queued. Renewals do not report a
+ * lease that has started and ended between two of them.
+ */
+const RECHECK_MS = 25_000;
 
 /** The number of descriptors that waiting requests could still use at `readAt`. */
 let free = 0;
@@ -29,30 +34,38 @@ let latest = Promise.resolve();
 
 /**
  * Runs `wait` once a descriptor is available for it, or at the `performance.now()` time `until`.
- * `wait` learns which of the two has happened.
- *
  * The oldest caller goes first, because it is likely to get its lock first.
+ *
+ * Until then, `recheck` runs every `RECHECK_MS`. If it returns a result, `wait` does not run.
  */
 export async function withDescriptor<T>(
   until: number,
   signals: Signals,
-  wait: (isInTime: boolean) => Promise<T>,
+  recheck: () => Promise<T | undefined>,
+  wait: () => Promise<T>,
 ): Promise<T> {
   const earlier = latest;
   let leave!: () => void;
   latest = new Promise<void>((resolve) => (leave = resolve)).then(() => earlier);
-  const leftMs = (): number => Math.min(until - performance.now(), TIMER_MS_MAX);
+  let isFirst = false;
+  void earlier.then(() => (isFirst = true));
+  const mayStart = (): boolean => isFirst && (users < UNCHECKED_MAX || reserveDescriptor());
   try {
-    await sleep(leftMs(), signals, earlier);
-    while (users >= UNCHECKED_MAX && leftMs() > 0 && !reserveDescriptor()) {
-      await sleep(CACHE_MS, signals);
+    let recheckAt = performance.now() + RECHECK_MS;
+    while (performance.now() < until && !mayStart()) {
+      const leftMs = Math.min(until, recheckAt) - performance.now();
+      await (isFirst ? sleep(CACHE_MS, signals) : sleep(leftMs, signals, earlier));
+      if (performance.now() < recheckAt) continue;
+      const result = await recheck();
+      if (result) return result;
+      recheckAt = performance.now() + RECHECK_MS;
     }
   } finally {
     leave();
   }
 
   users++;
-  return wait(leftMs() > 1).finally(() => users--);
+  return wait().finally(() => users--);
 }
 
 /** Reserves a descriptor for a waiting request. Returns `false` if none is available. */

@@ -387,14 +387,11 @@ class Acquisition:
         limiter = _wait_limiter()
         # Once the wait has timed out, the node responds immediately.
         wait_end = time.monotonic() + operation.wait
-        while True:
-            until = min(wait_end, time.monotonic() + _RECHECK_INTERVAL)
-            has_permit = await limiter.acquire(lambda: until - time.monotonic())
-            if has_permit or until == wait_end:
-                break
-            if (response := await self._run(operation)).status != 202:
-                return response
+        permit = create_task(limiter.acquire(lambda: wait_end - time.monotonic()))
         try:
+            while not await completes_within(_RECHECK_INTERVAL, permit):
+                if (response := await self._run(operation)).status != 202:
+                    return response
             operation.is_queued = True
             while True:
                 next_poll = time.monotonic() + _POLL_INTERVAL
@@ -403,7 +400,7 @@ class Acquisition:
                     return response
                 await asyncio.sleep(next_poll - time.monotonic())
         finally:
-            if has_permit:
+            if not (permit.cancel() or permit.cancelled()) and permit.result():
                 limiter.release()
 
     def _warn_of_deadlock(self) -> None:

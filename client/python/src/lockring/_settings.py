@@ -54,6 +54,8 @@ class Tls:
             context = ssl.create_default_context(cafile=self._cafile)
         else:
             context = ssl.create_default_context(cadata=self._ca)
+        # Accept the same certificates as the nodes, such as a CA without `keyUsage`.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
         if self._certfile is not None:
             context.load_cert_chain(self._certfile, self._keyfile, password)

@@ -179,8 +179,7 @@ final class Acquisition {
     session.awaitGrant(nextName(), call.result);
     var permit = cluster.waitLimiter.acquire();
     // Once the wait has timed out, the node responds immediately.
-    boolean endsSoon = waitLeft() <= RECHECK_INTERVAL;
-    Threads.unlessDone(permit, Math.min(waitLeft(), RECHECK_INTERVAL), () -> permit.complete(false));
+    Threads.unlessDone(permit, waitLeft(), () -> permit.complete(false));
     session
         .whileValid(call.result)
         .whenComplete(
@@ -189,16 +188,23 @@ final class Acquisition {
                 Threads.after(0, cluster.waitLimiter::release);
               }
             });
-    permit.thenAccept(
-        hasPermit -> {
-          if (hasPermit || endsSoon) {
-            call.startWaiting();
+    permit.thenRun(call::startWaiting);
+    Threads.unlessDone(permit, RECHECK_INTERVAL, () -> recheck(call, permit));
+    return call.result;
+  }
+
+  /** Asks for the result of a call that still waits for its permit. */
+  private void recheck(Call waiting, CompletableFuture<?> permit) {
+    var asking = call(waiting.request).start();
+    waiting.result.whenComplete((response, error) -> asking.cancel(false));
+    asking.whenComplete(
+        (response, error) -> {
+          if (error == null && response.status() == 202) {
+            Threads.unlessDone(permit, RECHECK_INTERVAL, () -> recheck(waiting, permit));
           } else {
-            call.start();
+            Futures.settle(waiting.result, response, Futures.cause(error));
           }
         });
-    return call.result.thenCompose(
-        response -> response.status() == 202 ? waitInQueue(http) : completedFuture(response));
   }
 
   /**
