@@ -384,8 +384,16 @@ func (s *session) request(ctx context.Context, path, name string, body acquireRe
 	r := request{method: "POST", path: path, body: &body, result: &response}
 	s.limitRetries(&r)
 	body.Session, body.MaxHoldMS = s.id, milliseconds(s.maxHold)
+	hasPermit := false
 	if body.WaitMS > 0 {
 		r.kind = kindJoin
+		// Take the permit early, because later requests may be confirmed before this one.
+		select {
+		case waitPermits() <- struct{}{}:
+			hasPermit = true
+			defer func() { <-waitPermits() }()
+		default:
+		}
 	}
 	if !s.isOpen.Load() {
 		body.Open = s.sessionRequest()
@@ -400,7 +408,7 @@ func (s *session) request(ctx context.Context, path, name string, body acquireRe
 		s.start(r.sent, response.Opened.ExpiresInMS)
 	}
 	if err == errQueued {
-		if err = s.waitInQueue(ctx, &r, name); errors.Is(err, errGrantedByRenewal) {
+		if err = s.waitInQueue(ctx, &r, name, hasPermit); errors.Is(err, errGrantedByRenewal) {
 			return s.check()
 		}
 	}
@@ -424,7 +432,7 @@ func (s *session) request(ctx context.Context, path, name string, body acquireRe
 }
 
 // waitInQueue resends a request that has joined the queue of a lock, until it has a result.
-func (s *session) waitInQueue(ctx context.Context, r *request, name string) error {
+func (s *session) waitInQueue(ctx context.Context, r *request, name string, hasPermit bool) error {
 	c := s.client
 	// The request may get stuck at a frozen node, which the health probes cannot detect behind a
 	// load balancer, or get no permit. A renewal then reports the grant.
@@ -439,6 +447,24 @@ func (s *session) waitInQueue(ctx context.Context, r *request, name string) erro
 	})
 	defer logHolders.Stop()
 
+	if !hasPermit {
+		if err := s.awaitPermit(ctx, r); err != errQueued {
+			return err
+		}
+	}
+
+	r.kind = kindWait
+	for {
+		started := now()
+		if err := c.cluster.call(ctx, r); err != errQueued {
+			return err
+		}
+		sleep(ctx, started+pollIntervalMin-now())
+	}
+}
+
+// awaitPermit returns errQueued when r may use a connection until ctx is done, or else r's result.
+func (s *session) awaitPermit(ctx context.Context, r *request) error {
 	// This goroutine keeps the call's place in the queue for permits during the rechecks.
 	ready := make(chan struct{})
 	timedOut := time.After(s.waitLeft())
@@ -451,24 +477,15 @@ func (s *session) waitInQueue(ctx context.Context, r *request, name string) erro
 		}
 		close(ready)
 	}()
-	for isReady := false; !isReady; {
+	for {
 		select {
 		case <-ready:
-			isReady = true
+			return errQueued
 		case <-time.After(recheckInterval):
-			if err := c.cluster.call(ctx, r); err != errQueued {
+			if err := s.client.cluster.call(ctx, r); err != errQueued {
 				return err
 			}
 		}
-	}
-
-	r.kind = kindWait
-	for {
-		started := now()
-		if err := c.cluster.call(ctx, r); err != errQueued {
-			return err
-		}
-		sleep(ctx, started+pollIntervalMin-now())
 	}
 }
 

@@ -69,6 +69,7 @@ SCENARIOS = {
 }
 # These scenarios need all of the host's resources, so they run one at a time, after the others.
 HEAVY = {
+    "first_of_a_burst_have_connections",
     "grant_ends_between_renewals",
     "many_locks_are_held",
     "many_locks_outlast_the_leader",

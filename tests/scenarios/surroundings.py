@@ -444,3 +444,22 @@ def grant_ends_between_renewals(cluster):
     program.process.kill()
     busy.release()
     cluster.locks.clear()  # The waiters may stay until their TTL has passed.
+
+
+def first_of_a_burst_have_connections(cluster):
+    """If a burst has more waiters than connections, its first waiters do not need renewals."""
+    busy = cluster.start_program().lock("busy", ttl_ms=LONG_TTL)
+    program = cluster.start_program()
+    program.lock("first").release()
+    waits = [program.request("busy", ttl_ms=LONG_TTL) for _ in range(600)]
+    until(lambda: cluster.waiting("busy") == 600)
+    time.sleep(3)
+    busy.release()
+    released = time.monotonic()
+    for _ in range(8):
+        until(lambda: any(wait.is_answered() for wait in waits))
+        waits.remove(lock := next(wait for wait in waits if wait.is_answered()))
+        lock.granted().release()
+    assert time.monotonic() - released < 15, "a waiter has needed its recheck after 25 s"
+    program.process.kill()
+    cluster.locks.clear()  # The waiters may stay until their TTL has passed.

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Transport;
@@ -125,11 +125,16 @@ pub(crate) struct Acquiring<'a, G> {
     next_poll: Instant,
     /// The grant, and when the attempt that received it was sent.
     granted: Option<(BootTime, G)>,
+    /// The permit for the first long poll. It is taken early, because later requests may be
+    /// confirmed before this one.
+    permit: Option<SemaphorePermit<'static>>,
 }
 
 impl<'a, G: Grant> Acquiring<'a, G> {
     pub(crate) fn new(transport: &'a Arc<Transport>, mut request: Request, wait: Duration) -> Self {
+        let mut permit = None;
         if !wait.is_zero() {
+            permit = LONG_POLL_PERMITS.try_acquire().ok();
             request.wait = if request.checks_health && request.effect.is_none() {
                 Wait::IfHeld
             } else {
@@ -144,6 +149,7 @@ impl<'a, G: Grant> Acquiring<'a, G> {
             deadline: now + request.timeout.saturating_add(wait),
             next_poll: now,
             granted: None,
+            permit,
             request,
         }
     }
@@ -161,7 +167,13 @@ impl<'a, G: Grant> Acquiring<'a, G> {
             }
             // Once the wait has timed out, continue without a permit, because the server then
             // responds immediately.
-            _permit = Some(timeout_at(self.wait_deadline, LONG_POLL_PERMITS.acquire()).await);
+            _permit = match self.permit.take() {
+                None => timeout_at(self.wait_deadline, LONG_POLL_PERMITS.acquire())
+                    .await
+                    .ok()
+                    .and_then(Result::ok),
+                early => early,
+            };
         }
 
         // The server can hold each attempt open for this long, so extend the attempt timeout.

@@ -11,7 +11,7 @@ import { debuglog } from "node:util";
 
 import { bootTime, keepAlive } from "./clock.js";
 import { type Call, Deadline, isRefused, lockPath, type Response } from "./cluster.js";
-import { withDescriptor } from "./descriptors.js";
+import { tryDescriptor, withDescriptor } from "./descriptors.js";
 import { checkDuration, checkTimeout } from "./durations.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
 import { RefusedError } from "./errors.js";
@@ -189,10 +189,17 @@ export class Acquisition {
     const waitMs = Math.ceil(Math.min(this.#leftMs, WAIT_MS_MAX));
     const call = this.#call(session, path, { mode, value, wait_ms: waitMs });
     call.waitMs = waitMs;
-    let response = await (session.isOpen ? session.call<Grant>(call) : session.open<Grant>(call));
-    if (response.status === 202) {
-      const poll = (granted: AbortSignal) => this.#poll(session, call, granted);
-      response = await session.waitFor(name, poll).finally(keepAlive());
+    // Take the descriptor early, because later requests may be confirmed before this one.
+    const giveBack = waitMs > 0 ? tryDescriptor() : undefined;
+    let response;
+    try {
+      response = await (session.isOpen ? session.call<Grant>(call) : session.open<Grant>(call));
+      if (response.status === 202) {
+        const poll = (granted: AbortSignal) => this.#poll(session, call, granted, !!giveBack);
+        response = await session.waitFor(name, poll).finally(keepAlive());
+      }
+    } finally {
+      giveBack?.();
     }
 
     // The client counts the maximum hold time from when it sent the request, so time spent in the
@@ -208,13 +215,18 @@ export class Acquisition {
   }
 
   /** Resends a request that has joined the queue of a lock, until it has a result. */
-  #poll(session: Session, call: Call, granted: AbortSignal): Promise<Response<Grant>> {
+  #poll(
+    session: Session,
+    call: Call,
+    granted: AbortSignal,
+    hasDescriptor: boolean,
+  ): Promise<Response<Grant>> {
     const signals = (call.signals = [...this.#signals(session), granted]);
     const resend = async (): Promise<Response<Grant> | undefined> => {
       const response = await session.call<Grant>(call);
       return response.status === 202 ? undefined : response;
     };
-    return withDescriptor(this.#endsAt, signals, resend, async () => {
+    const wait = async (): Promise<Response<Grant>> => {
       call.isQueued = true;
       for (;;) {
         const nextAt = performance.now() + POLL_INTERVAL_MS;
@@ -222,7 +234,8 @@ export class Acquisition {
         if (response) return response;
         await sleep(nextAt - performance.now(), signals);
       }
-    });
+    };
+    return hasDescriptor ? wait() : withDescriptor(this.#endsAt, signals, resend, wait);
   }
 
   /** Builds an acquire request, which opens the session unless that is open. */

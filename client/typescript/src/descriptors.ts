@@ -32,6 +32,18 @@ let users = 0;
 /** Settles when the latest caller has a descriptor or has left. */
 let latest = Promise.resolve();
 
+/** The number of callers that wait for a descriptor. */
+let queued = 0;
+
+/**
+ * Takes a descriptor if that needs no look at `/proc`. Returns the function that gives it back.
+ */
+export function tryDescriptor(): (() => void) | undefined {
+  if (queued > 0 || users >= UNCHECKED_MAX) return undefined;
+  users++;
+  return () => void users--;
+}
+
 /**
  * Runs `wait` once a descriptor is available for it, or at the `performance.now()` time `until`.
  * The oldest caller goes first, because it is likely to get its lock first.
@@ -50,6 +62,7 @@ export async function withDescriptor<T>(
   let isFirst = false;
   void earlier.then(() => (isFirst = true));
   const mayStart = (): boolean => isFirst && (users < UNCHECKED_MAX || reserveDescriptor());
+  queued++;
   try {
     let recheckAt = performance.now() + RECHECK_MS;
     while (performance.now() < until && !mayStart()) {
@@ -61,6 +74,7 @@ export async function withDescriptor<T>(
       recheckAt = performance.now() + RECHECK_MS;
     }
   } finally {
+    queued--;
     leave();
   }
 

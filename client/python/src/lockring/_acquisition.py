@@ -336,6 +336,9 @@ class Acquisition:
             body["open"] = self.sessions.settings(options.ttl, options.owner, options.lock_delay)
         operation = Operation("POST", path, body, once=True, wait=wait)
 
+        # Take the permit early, because later requests may be confirmed before this one.
+        limiter = _wait_limiter()
+        has_permit = wait > 0.0 and limiter.try_acquire()
         try:
             if session.is_open:
                 response = await _while_live(session, self._run(operation))
@@ -343,7 +346,8 @@ class Acquisition:
                 response = await self._open(session, operation)
             if response.status == 202:
                 self._watch_wait()
-                waiting = session.wait_for(name, lambda: self._poll(operation))
+                poll = self._poll if has_permit else self._poll_with_permit
+                waiting = session.wait_for(name, lambda: poll(operation))
                 response = await _while_live(session, waiting)
             is_old = wait > 0.0 and boot_time() > response.sent + _GRANT_AGE_MAX
             if is_old and options.max_hold is not None:
@@ -356,6 +360,9 @@ class Acquisition:
             if session.opening is operation and refused.code in (*_NOT_FREE, "session_gone"):
                 session.opening = None
             raise
+        finally:
+            if has_permit:
+                limiter.release()
 
         if (left_ms := response.body.get("hold_ends_in_ms")) is not None:
             session.shorten(response.sent, left_ms, "the lease reached its maximum hold time")
@@ -384,6 +391,16 @@ class Acquisition:
 
     async def _poll(self, operation: Operation) -> Response:
         """Resends a request that has joined the queue of a lock, until it has a result."""
+        operation.is_queued = True
+        while True:
+            next_poll = time.monotonic() + _POLL_INTERVAL
+            response = await self._run(operation)
+            if response.status != 202:
+                return response
+            await asyncio.sleep(next_poll - time.monotonic())
+
+    async def _poll_with_permit(self, operation: Operation) -> Response:
+        """Like `_poll`, but first waits for a permit to use a connection."""
         limiter = _wait_limiter()
         # Once the wait has timed out, the node responds immediately.
         wait_end = time.monotonic() + operation.wait
@@ -392,13 +409,7 @@ class Acquisition:
             while not await completes_within(_RECHECK_INTERVAL, permit):
                 if (response := await self._run(operation)).status != 202:
                     return response
-            operation.is_queued = True
-            while True:
-                next_poll = time.monotonic() + _POLL_INTERVAL
-                response = await self._run(operation)
-                if response.status != 202:
-                    return response
-                await asyncio.sleep(next_poll - time.monotonic())
+            return await self._poll(operation)
         finally:
             if not (permit.cancel() or permit.cancelled()) and permit.result():
                 limiter.release()

@@ -14,13 +14,19 @@ class Limiter:
         self.available = permits
         self._queue: OrderedDict[asyncio.Future[None], None] = OrderedDict()
 
+    def try_acquire(self) -> bool:
+        """Takes a permit if one is available. The caller must then call `release`."""
+        if self.available == 0:
+            return False
+        self.available -= 1
+        return True
+
     async def acquire(self, left: Callable[[], float]) -> bool:
         """Waits for a permit until `left`, which returns the remaining seconds, reaches 0.
 
         Returns whether the caller got a permit. If so, the caller must call `release`.
         """
-        if self.available > 0:
-            self.available -= 1
+        if self.try_acquire():
             return True
 
         permit = asyncio.get_running_loop().create_future()

@@ -147,14 +147,19 @@ final class Acquisition {
       session.mayExist = call::mayHaveEffect;
     }
     session.whileValid(call.result);
+    // Ask for the permit early, because later requests may be confirmed before this one.
+    var permit = cluster.waitLimiter.acquire();
     return call.start()
         .thenCompose(
             response -> {
               if (opens) {
                 session.opened(response);
               }
-              return response.status() == 202 ? waitInQueue(http) : completedFuture(response);
+              return response.status() == 202
+                  ? waitInQueue(http, permit)
+                  : completedFuture(response);
             })
+        .whenComplete((response, error) -> returnPermit(permit))
         .thenCompose(grant -> withFullHoldTime(http, grant))
         .thenAccept(session::granted)
         .thenApply(done -> true)
@@ -173,22 +178,21 @@ final class Acquisition {
             });
   }
 
+  private void returnPermit(CompletableFuture<Boolean> permit) {
+    if (!permit.complete(false) && permit.join()) {
+      cluster.waitLimiter.release();
+    }
+  }
+
   /** Resends a request that has joined the queue of the next lock, until it has a result. */
-  private CompletableFuture<Response> waitInQueue(Request http) {
+  private CompletableFuture<Response> waitInQueue(Request http, CompletableFuture<Boolean> permit) {
     var call = call(http);
     session.awaitGrant(nextName(), call.result);
-    var permit = cluster.waitLimiter.acquire();
     // Once the wait has timed out, the node responds immediately.
     Threads.unlessDone(permit, waitLeft(), () -> permit.complete(false));
-    session
-        .whileValid(call.result)
-        .whenComplete(
-            (response, error) -> {
-              if (!permit.complete(false) && permit.join()) {
-                Threads.after(0, cluster.waitLimiter::release);
-              }
-            });
-    permit.thenRun(call::startWaiting);
+    session.whileValid(call.result);
+    // The timer thread starts the call, so that passing a permit on cannot recurse.
+    permit.thenRun(() -> Threads.after(0, call::startWaiting));
     Threads.unlessDone(permit, RECHECK_INTERVAL, () -> recheck(call, permit));
     return call.result;
   }
