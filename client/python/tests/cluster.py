@@ -7,6 +7,7 @@ LOCKRING_ENDPOINTS has their API addresses, and LOCKRING_PIDS their process ids.
 import json
 import os
 import time
+import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -27,9 +28,18 @@ def call(method: str, path: str, body: Optional[dict[str, Any]] = None) -> dict[
     content = None if body is None else json.dumps(body).encode()
     headers = {"content-type": "application/json"}
     request = urllib.request.Request(ENDPOINTS[0] + path, content, headers, method=method)
-    with urllib.request.urlopen(request) as response:
-        answer: dict[str, Any] = json.load(response)
-        return answer
+    end = time.monotonic() + 60
+    while True:
+        try:
+            with urllib.request.urlopen(request) as response:
+                answer: dict[str, Any] = json.load(response)
+                return answer
+        except urllib.error.HTTPError as error:
+            # The cluster can be without a leader, for example after a test has paused it.
+            if error.code != 503 or time.monotonic() > end:
+                raise
+            error.close()
+            time.sleep(0.1)
 
 
 def in_thread(function: Callable[[], Any]) -> Any:

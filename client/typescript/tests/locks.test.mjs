@@ -32,7 +32,8 @@ import {
 
 const client = new Client(endpoints);
 
-describe("client", { concurrency: true }, () => {
+// Many of these start a process. All at once, they would stall the cluster on a small machine.
+describe("client", { concurrency: 4 }, () => {
   it("excludes other tasks of the same program, and gives each a higher fence", async () => {
     const lock = await client.lock("a/b c", { owner: "one", value: "v" });
     const [holder] = await client.holders("a/b c");
@@ -188,8 +189,8 @@ describe("client", { concurrency: true }, () => {
       keys.push(headers["idempotency-key"]);
       return (faults.shift() ?? forward)(forward);
     });
-    // A request that waits could learn of its grant from a renewal, before the last fault.
-    const lock = await new Client(node).lock("repeated", { ttlMs: LONG_MS, waitMs: 0 });
+    // With a short TTL, a renewal could report the grant before the last fault.
+    const lock = await new Client(node).lock("repeated", { ttlMs: LONG_MS });
     assert.deepEqual(faults, []);
     assert.equal(new Set(keys.slice(0, 4)).size, 1);
     assert.notEqual(keys[4], keys[0]);
