@@ -4,8 +4,8 @@ go 1.27
 
 require (
 	github.com/go-redsync/redsync/v4 v4.18.1
-	github.com/hashicorp/consul/api v1.34.5
-	github.com/jackc/pgx/v5 v5.13.0
+	github.com/hashicorp/consul/api v1.35.0
+	github.com/jackc/pgx/v5 v5.14.1
 	github.com/redis/go-redis/v9 v9.24.1
 	go.etcd.io/etcd/client/v3 v3.7.5
 )
