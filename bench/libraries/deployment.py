@@ -19,7 +19,7 @@ PROGRAMS = {
     "Rust": ["target/libraries/rust"],
     "Go": ["target/libraries/go"],
     "Java": ["java", "-Xmx128m", "-cp", f"target/libraries:{JARS}", "Pairs"],
-    "Node.js": ["node", "bench/libraries/programs/pairs.mjs"],
+    "Node.js": ["node", "--expose-gc", "bench/libraries/programs/pairs.mjs"],
     "Python": [sys.executable, "-B", "bench/libraries/programs/pairs.py"],
 }
 CONFIG = """
@@ -83,7 +83,7 @@ class Processes(ExitStack):
         print(*lines, sep="\n", file=self.processes[program].stdin, flush=True)
 
     def answer(self, program):
-        """Returns the fencing token of a pair or the count of a load, and the seconds it took.
+        """Returns the number that a program has printed for a request, and the seconds it took.
 
         Raises `Failed` if the client reported an error.
         """

@@ -34,17 +34,19 @@ events_max = 10000
 every_entries = 10000
 """
 # The measurements. Between the second and the last quarter of the run, each may grow by 3% plus its
-# allowance in `NOISE` before the test reports a leak. `HEAP` has a limit per hour instead.
+# allowance in `NOISE` before the test reports a leak. `HEAP` has a limit per hour instead. `MEMORY`
+# is only plotted, because it includes the free memory that allocators and collectors keep.
 HEAP = "allocated, MiB"
 MEMORY = "resident, MiB"
 DESCRIPTORS = "descriptors"
 DISK = "disk, MiB"
 LATENCY = "p99, ms"
-NOISE = {MEMORY: 1, DESCRIPTORS: 2, DISK: 64, LATENCY: 10}
+NOISE = {DESCRIPTORS: 2, DISK: 64, LATENCY: 10}
 HEAP_MIB_PER_HOUR_MAX = 0.5
-# The processes that allocate all their memory with `malloc`. Their resident memory is not checked,
-# because it includes the free memory that glibc keeps in the arena of each thread.
-NATIVE = {"node 1", "node 2", "node 3", "cache 1", "cache 2", "Rust"}
+# The processes that allocate all their memory with `malloc`. The other programs report the size of
+# their heap after a garbage collection, once for this many pairs.
+NATIVE = {"node 1", "node 2", "node 3", "cache 1", "cache 2", "Rust", "Python"}
+PAIRS_PER_COLLECTION = 500
 # This process has a planted leak of 1 MiB per hour. The test fails unless it finds that leak in
 # the series `CONTROL`. The series with the name of the process has the leaked bytes subtracted.
 LEAKING = "node 2"
@@ -67,6 +69,7 @@ class Measured(Deployment):
             variables["HEAP_LOG"] = str(self.heap_log(name))
             # glibc counts the freed blocks in the cache of each thread as allocated.
             variables["GLIBC_TUNABLES"] = "glibc.malloc.tcache_count=0"
+            variables["PYTHONMALLOC"] = "malloc"
         if name == LEAKING:
             variables["HEAP_LEAK"] = "1"
         return super().start(name, command, **variables)
@@ -87,7 +90,7 @@ class Soak:
         #: The seconds of each program's pairs since the last sample.
         self.times = defaultdict(list)
         #: Pairs of a minute and a value, by figure and process.
-        self.series = {figure: defaultdict(list) for figure in (HEAP, *NOISE)}
+        self.series = {figure: defaultdict(list) for figure in (HEAP, MEMORY, *NOISE)}
         #: How much of each heap log has been read.
         self.heap_offsets = Counter()
         self.members = (f"cache-{nth}" for nth in itertools.count())
@@ -122,6 +125,8 @@ class Soak:
         """Each lock has a new name, some have a new owner, and a Redis client holds some first."""
         answers = self.deployment.processes[program].stdout
         for nth in self.turns():
+            if program not in NATIVE and nth % PAIRS_PER_COLLECTION == 0:
+                self.collect_garbage(program)
             name = f"{program}-{nth // 100}/{nth}"
             is_held = nth % 50 == 49
             newest = max(self.fences.values())
@@ -142,6 +147,13 @@ class Soak:
             self.succeed(program, "pairs")
             if not is_held:
                 self.times[program].append(seconds)
+
+    def collect_garbage(self, program: str) -> None:
+        """Appends the size of a program's live objects to its heap log, as `heap.c` would."""
+        self.deployment.request(program, "heap")
+        allocated, _ = self.deployment.answer(program)
+        with self.deployment.heap_log(program).open("a") as log:
+            print(allocated, 0, file=log)
 
     def start_cache(self, name):
         options = f"--json --listen 127.0.0.1:0 --memory 1MiB --member {next(self.members)}"
@@ -198,8 +210,7 @@ class Soak:
                 self.times[name].clear()
             for figure, value in values.items():
                 self.series[figure][name].append((minute, value))
-            if name in NATIVE:
-                self.sample_heap(name, minute)
+            self.sample_heap(name, minute)
 
     def sample_heap(self, name, minute):
         """Records the least memory that a process had allocated since the last sample."""
@@ -243,7 +254,7 @@ class Soak:
 def keeps_growing(figure, values):
     """Whether the last quarter is higher than the second.
 
-    >>> keeps_growing(MEMORY, range(100)), keeps_growing(MEMORY, [*range(20), *[20] * 80])
+    >>> keeps_growing(LATENCY, range(100)), keeps_growing(LATENCY, [*range(20), *[20] * 80])
     (True, False)
 
     A node has more connections while it leads. Only a leak raises their minimum.
@@ -286,8 +297,7 @@ def find_leaks(series):
         f"Possible leak in {name}: the measurement '{figure}' keeps growing"
         for figure in NOISE
         for name, points in series[figure].items()
-        if not (figure == MEMORY and name in NATIVE)
-        and keeps_growing(figure, [value for _, value in points])
+        if keeps_growing(figure, [value for _, value in points])
     ]
 
 

@@ -2,6 +2,7 @@ import io.github.lockring.LockringClient;
 import io.github.lockring.LockringException;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
+import java.lang.management.ManagementFactory;
 import java.util.ArrayList;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
@@ -75,6 +76,11 @@ public class Pairs {
     return count;
   }
 
+  static long heap() {
+    System.gc();
+    return ManagementFactory.getMemoryMXBean().getHeapMemoryUsage().getUsed();
+  }
+
   public static void main(String[] arguments) throws Exception {
     String address = System.getenv("ADDRESS");
     Pair pair =
@@ -88,7 +94,12 @@ public class Pairs {
       long begun = System.nanoTime();
       String[] words = line.split(" ");
       try {
-        long result = words[0].equals("load") ? load(pair, words) : pair.run(words[0]);
+        long result =
+            switch (words[0]) {
+              case "load" -> load(pair, words);
+              case "heap" -> heap();
+              default -> pair.run(words[0]);
+            };
         System.out.println(result + " " + (System.nanoTime() - begun) / 1e9);
       } catch (LockringException error) {
         System.out.println("error " + error);

@@ -8,6 +8,7 @@ import (
 	"log"
 	"math"
 	"os"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -88,6 +89,15 @@ func load(run pair, callers, locks int, seconds float64) uint64 {
 	return count.Load()
 }
 
+func heap() uint64 {
+	// The objects in a sync.Pool survive one collection.
+	runtime.GC()
+	runtime.GC()
+	var memory runtime.MemStats
+	runtime.ReadMemStats(&memory)
+	return memory.HeapAlloc + memory.StackInuse
+}
+
 func main() {
 	var run pair
 	switch address := os.Getenv("ADDRESS"); os.Getenv("SYSTEM") {
@@ -104,6 +114,8 @@ func main() {
 		var seconds float64
 		if _, err := fmt.Sscanf(lines.Text(), "load %d %d %f", &callers, &locks, &seconds); err == nil {
 			fmt.Println(load(run, callers, locks, seconds), time.Since(begun).Seconds())
+		} else if lines.Text() == "heap" {
+			fmt.Println(heap(), time.Since(begun).Seconds())
 		} else if fence, err := run(0, strings.Fields(lines.Text())[0]); err != nil {
 			fmt.Printf("error %q\n", err)
 		} else {

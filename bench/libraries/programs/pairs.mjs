@@ -57,11 +57,19 @@ async function load(callers, locks, seconds) {
   return count;
 }
 
+function heap() {
+  globalThis.gc();
+  const { heapUsed, external } = process.memoryUsage();
+  return heapUsed + external;
+}
+
+const commands = { heap, load: (...numbers) => load(...numbers.map(Number)) };
+
 for await (const line of createInterface(process.stdin)) {
   const begun = performance.now();
   const [first, ...rest] = line.split(" ");
   try {
-    const result = await (first === "load" ? load(...rest.map(Number)) : pair(first, ...rest));
+    const result = await (commands[first]?.(...rest) ?? pair(first, ...rest));
     console.log(`${result} ${(performance.now() - begun) / 1000}`);
   } catch (error) {
     console.log(`error ${error}`);
