@@ -26,12 +26,12 @@ use tokio::time::timeout;
 use super::api::Api;
 use super::error::ApiError;
 use super::error_sets;
-use super::event_views::{has_owner, owner_view, public_view};
+use super::event_views::{owner_view, public_view};
 use super::extract::{LastEventId, Path, Query, freshness, page_size};
 use super::success::{REVISION, Success};
 use crate::access::{self, Caller, Lane, Tenant};
-use crate::config::Permission;
-use crate::service::{EventId, Notice, Subject};
+use crate::config::{Pattern, Permission};
+use crate::service::{Cursor, EventId, Filter, HistoryQuery, Notice, Subject};
 
 const EVENT_STREAM: HeaderValue = HeaderValue::from_static(wire::EVENT_STREAM);
 /// The idle time after which a stream sends a keep-alive. Clients disconnect from a stream that has
@@ -99,47 +99,31 @@ async fn read_history(
     query: wire::HistoryQuery,
 ) -> Result<Success, ApiError> {
     let freshness = freshness(query.consistency, query.min_revision);
-    let readable = caller
-        .tenant
-        .readable_locks(query.prefix.as_deref().unwrap_or_default());
+    let prefix = query.prefix.as_deref().unwrap_or_default();
+    let filter = Filter {
+        lock,
+        names: caller.tenant.readable_locks(prefix),
+        owner: query.owner.map(Pattern),
+        wall_ms: query.since_ms.unwrap_or(0)..query.until_ms.unwrap_or(u64::MAX),
+        only_losses: query.lost == Some(true),
+    };
+    let is_newest_first = query.order == Some(wire::HistoryOrder::NewestFirst);
+    let cursor = if is_newest_first {
+        Cursor::Before(query.after.unwrap_or(u64::MAX))
+    } else {
+        Cursor::After(query.after.unwrap_or(0))
+    };
+    let query = HistoryQuery {
+        filter: Some(filter),
+        cursor,
+        limit: page_size(query.limit),
+    };
     let history = caller.service.history(freshness).await?;
 
     let read = move || {
-        let is_newest_first = query.order == Some(wire::HistoryOrder::NewestFirst);
-        let page = if is_newest_first {
-            let before = query.after.unwrap_or(u64::MAX);
-            history.body.page_before(lock.as_ref(), before)?
-        } else {
-            history.body.page(lock.as_ref(), query.after.unwrap_or(0))?
-        };
-
-        let times = query.since_ms.unwrap_or(0)..query.until_ms.unwrap_or(u64::MAX);
-        let is_readable = |lock: &LockName| {
-            readable
-                .iter()
-                .any(|pattern| pattern.matches(lock.as_str()))
-        };
-        let matching = page
-            .events
-            .iter()
-            .filter(|event| times.contains(&event.wall_ms))
-            .filter_map(public_view)
-            .filter(|event| {
-                event.lock.as_ref().is_some_and(is_readable)
-                    && has_owner(event, query.owner.as_deref())
-            });
-
-        let mut events = Vec::<wire::Event>::new();
-        let mut next = page.next();
-        for event in matching {
-            let last = events.last().map(|last| last.revision);
-            // The cursor is a revision, so a page must not end in the middle of a revision.
-            if events.len() >= page_size(query.limit) && last != Some(event.revision) {
-                next = last;
-                break;
-            }
-            events.push(event);
-        }
+        let page = history.body.page(&query)?;
+        let events = page.events.iter().filter_map(public_view).collect();
+        let next = page.next;
 
         // Omit the gaps beyond `next`, which are reported on subsequent pages.
         let gaps = page

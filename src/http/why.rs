@@ -27,8 +27,11 @@ use super::event_views::{has_owner, public_view};
 use super::extract::{Path, Query, freshness};
 use super::success::Success;
 use crate::access::{Caller, Lane};
-use crate::service::{DELETED_BY, Gap};
+use crate::service::{Cursor, DELETED_BY, Filter, Gap, HistoryQuery};
 use crate::{duration, timestamp};
+
+/// The number of events that are read from the history at a time.
+const PAGE_EVENTS: usize = 4096;
 
 /// Explain why a lock was lost
 ///
@@ -61,8 +64,12 @@ pub(super) async fn explain_loss(
         let mut after = Some(0);
         // The loop terminates, because it ignores the events after `current.revision`.
         while let Some(revision) = after.filter(|after| *after < current.revision) {
-            let page = history.body.page(Some(&lock), revision)?;
-            after = page.next();
+            let page = history.body.page(&HistoryQuery {
+                filter: Some(Filter::of_lock(&lock)),
+                cursor: Cursor::After(revision),
+                limit: PAGE_EVENTS,
+            })?;
+            after = page.next;
             search.gaps.extend(page.missing);
             for event in page
                 .events

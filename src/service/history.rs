@@ -2,22 +2,18 @@
 
 use std::sync::Arc;
 
-use lockring_core::LockName;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_blocking;
 
 use super::{Freshness, Service, ServiceError, ServiceResponse};
 use crate::storage::history::History;
-pub use crate::storage::history::{Gap, HistoryPage};
+pub use crate::storage::history::{Cursor, Filter, Gap, HistoryPage, Query as HistoryQuery};
 
 /// The maximum number of concurrent history reads for event streams that are resuming.
 ///
 /// Many clients can resume their streams at the same moment, and their reads compete with the
 /// replica for the blocking threads and the disk.
 pub(super) const HISTORY_READS_MAX: usize = 2;
-
-/// The number of events in a page of the history. See [`HistoryReader::page`].
-const PAGE_EVENTS: usize = 4096;
 
 /// A permit to read one page of the history. See [`HISTORY_READS_MAX`].
 pub(super) struct HistoryPermit {
@@ -80,32 +76,12 @@ impl Service {
 pub struct HistoryReader(Arc<History>);
 
 impl HistoryReader {
-    /// Returns a page of the events after revision `after`, for one lock or, if `lock` is `None`,
-    /// without a filter.
-    ///
-    /// Pages are small, so that a read delays writes to the history only briefly.
+    /// Returns one page of events.
     ///
     /// # Errors
     /// [`ServiceError::Unready`] if the history cannot be read.
-    pub fn page(&self, lock: Option<&LockName>, after: u64) -> Result<HistoryPage, ServiceError> {
-        let page = match lock {
-            Some(lock) => self.0.of_lock(lock, after, PAGE_EVENTS),
-            None => self.0.since(after, PAGE_EVENTS),
-        };
+    pub fn page(&self, query: &HistoryQuery) -> Result<HistoryPage, ServiceError> {
+        let page = self.0.read(query);
         page.map_err(|error| ServiceError::unready(error.to_string()))
-    }
-
-    /// Like [`Self::page`], but returns the events before revision `before`, in reverse order.
-    ///
-    /// # Errors
-    /// [`ServiceError::Unready`] if the history cannot be read.
-    pub fn page_before(
-        &self,
-        lock: Option<&LockName>,
-        before: u64,
-    ) -> Result<HistoryPage, ServiceError> {
-        self.0
-            .before(lock, before, PAGE_EVENTS)
-            .map_err(|error| ServiceError::unready(error.to_string()))
     }
 }

@@ -52,7 +52,7 @@ pub use activity::{Activity, RecentActivity, Statistics};
 pub use cluster::{ClusterView, InitOptions, NodeView};
 pub use commit::Proposer;
 pub use error::ServiceError;
-pub use history::{Gap, HistoryPage, HistoryReader};
+pub use history::{Cursor, Filter, Gap, HistoryPage, HistoryQuery, HistoryReader};
 pub use key::IdempotencyKey;
 pub use rings::RingWatch;
 pub use sessions::{RenewedSession, session_page};

@@ -188,6 +188,8 @@ pub struct HistoryQuery {
     pub since_ms: Option<u64>,
     /// Return only events whose `wall_ms` is before this Unix timestamp in milliseconds.
     pub until_ms: Option<u64>,
+    /// If `true`, return only the ends of leases that their holders did not release.
+    pub lost: Option<bool>,
     /// Sort order of the events. Default: `oldest_first`.
     pub order: Option<HistoryOrder>,
     /// Return only events with a higher revision than this value, or with a lower revision if

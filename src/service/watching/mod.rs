@@ -222,12 +222,12 @@ impl Watch {
             self.position = self.position.max(EventId::last_of(revision));
         }
 
-        if !page.more {
+        if page.next.is_none() {
             for gap in gaps {
                 notices.extend(self.report_gap(gap.after, gap.up_to));
             }
         }
-        (notices, !page.more)
+        (notices, page.next.is_none())
     }
 
     /// Returns the part of a gap that has not been reported yet, and marks it as reported.

@@ -17,7 +17,7 @@ const GAPS_MAX: usize = 64;
 
 /// A list of gaps, sorted by revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Gaps(Vec<Gap>);
+pub(super) struct Gaps(pub(super) Vec<Gap>);
 
 impl Gaps {
     /// Appends a gap, merging it with the last gap if the two touch or overlap. Ignores an empty
@@ -61,15 +61,6 @@ impl Gaps {
             .filter(|gap| gap.after == 0)
             .map_or(0, |gap| gap.up_to)
     }
-
-    /// Returns the gaps that contain revisions above `revision`.
-    pub(super) fn above(&self, revision: u64) -> Vec<Gap> {
-        self.0
-            .iter()
-            .filter(|gap| gap.up_to > revision)
-            .copied()
-            .collect()
-    }
 }
 
 #[cfg(test)]
@@ -97,14 +88,6 @@ mod tests {
                 }
             ]
         );
-        assert_eq!(
-            gaps.above(9),
-            [Gap {
-                after: 12,
-                up_to: 13
-            }]
-        );
-        assert_eq!(gaps.above(8).len(), 2);
     }
 
     #[test]

@@ -22,8 +22,9 @@
 //! The history is not replicated and can differ between nodes, so decisions must not depend on it.
 
 mod gaps;
-mod query_result;
 mod row;
+mod query;
+mod summary;
 mod counts;
 mod table;
 mod store;
@@ -47,6 +48,7 @@ use self::store::{Store, StoreError};
 use self::worker::{EventBatch, Job, ROW_EVENTS, Shared, Worker};
 
 pub use self::gaps::Gap;
+pub use self::query::{Cursor, Filter, HistoryPage, Query};
 pub(crate) use self::worker::copy_all;
 
 /// Limits of the history.
@@ -114,30 +116,6 @@ const QUEUED_EVENTS_MAX: usize = 128 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait before trying to send to a full queue again.
 const QUEUE_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(1);
-
-/// One page of query results: events sorted by revision, and the gaps in which events may be
-/// missing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HistoryPage {
-    /// The matching events, up to the requested limit. Events of the same revision are never split
-    /// across pages, so the limit can be exceeded.
-    pub events: Vec<Event>,
-    /// Whether more matching events follow this page.
-    pub more: bool,
-    /// The ranges of the requested revisions in which events may be missing.
-    pub missing: Vec<Gap>,
-}
-
-impl HistoryPage {
-    /// The revision to pass to the query for the next page, or `None` if this is the last page.
-    #[must_use]
-    pub fn next(&self) -> Option<u64> {
-        self.events
-            .last()
-            .filter(|_| self.more)
-            .map(|last| last.revision)
-    }
-}
 
 /// The events produced by one `apply` call of the state machine.
 pub type Events = Arc<dyn AsRef<[Event]> + Send + Sync>;
@@ -221,25 +199,22 @@ impl History {
         self.shared.level.store(level, Relaxed);
     }
 
-    /// Returns up to `limit` events of one lock with revisions above `after`, oldest first.
+    /// Returns one page of events.
     ///
     /// # Errors
     /// Returns an error if the history has failed or is closed.
-    pub fn of_lock(
-        &self,
-        lock: &LockName,
-        after: u64,
-        limit: usize,
-    ) -> Result<HistoryPage, HistoryError> {
+    pub fn read(&self, query: &Query) -> Result<HistoryPage, HistoryError> {
         let store = self.store_with_all_records()?;
-        let result = store
-            .of_lock(lock, after, limit)
-            .map_err(|error| self.shared.fail(error))?;
-        Ok(HistoryPage {
-            events: result.events,
-            more: result.more,
-            missing: self.missing(&store, Some(lock), after),
-        })
+        let mut page = store.read(query).map_err(|error| self.shared.fail(error))?;
+
+        // Look for gaps last, because events can be deleted during the read.
+        let lock = query.filter.as_ref().and_then(|it| it.lock.as_ref());
+        page.missing = self.missing(&store, lock);
+        page.missing.retain(|gap| match query.cursor {
+            Cursor::After(after) => gap.up_to > after,
+            Cursor::Before(before) => gap.after + 1 < before,
+        });
+        Ok(page)
     }
 
     /// Returns up to `limit` events with revisions above `revision`, oldest first.
@@ -247,38 +222,10 @@ impl History {
     /// # Errors
     /// Returns an error if the history has failed or is closed.
     pub fn since(&self, revision: u64, limit: usize) -> Result<HistoryPage, HistoryError> {
-        let store = self.store_with_all_records()?;
-        let result = store
-            .since(revision, limit)
-            .map_err(|error| self.shared.fail(error))?;
-        Ok(HistoryPage {
-            events: result.events,
-            more: result.more,
-            missing: self.missing(&store, None, revision),
-        })
-    }
-
-    /// Returns up to `limit` events with revisions below `revision`, newest first. If `lock` is
-    /// set, returns only that lock's events. The page lists the gaps that start below `revision`.
-    ///
-    /// # Errors
-    /// Returns an error if the history has failed or is closed.
-    pub fn before(
-        &self,
-        lock: Option<&LockName>,
-        revision: u64,
-        limit: usize,
-    ) -> Result<HistoryPage, HistoryError> {
-        let store = self.store_with_all_records()?;
-        let result = store
-            .before(lock, revision, limit)
-            .map_err(|error| self.shared.fail(error))?;
-        let mut missing = self.missing(&store, lock, 0);
-        missing.retain(|gap| gap.after + 1 < revision);
-        Ok(HistoryPage {
-            events: result.events,
-            more: result.more,
-            missing,
+        self.read(&Query {
+            filter: None,
+            cursor: Cursor::After(revision),
+            limit,
         })
     }
 
@@ -288,7 +235,7 @@ impl History {
     /// Returns an error if the history has failed or is closed.
     pub fn gaps(&self) -> Result<Vec<Gap>, HistoryError> {
         let store = self.store_with_all_records()?;
-        Ok(self.missing(&store, None, 0))
+        Ok(self.missing(&store, None))
     }
 
     /// Whether the history is running or still being opened, as opposed to failed or closed.
@@ -364,9 +311,9 @@ impl History {
             .unwrap_or(HistoryError(StopReason::Panicked))
     }
 
-    /// Returns the gaps above revision `after`, including the records that were dropped.
-    fn missing(&self, store: &Store, lock: Option<&LockName>, after: u64) -> Vec<Gap> {
-        store.missing(lock, after, self.shared.dropped_up_to())
+    /// Returns the gaps, including the records that were dropped.
+    fn missing(&self, store: &Store, lock: Option<&LockName>) -> Vec<Gap> {
+        store.missing(lock, self.shared.dropped_up_to())
     }
 }
 

@@ -9,7 +9,7 @@
 //!
 //! The events are concatenated without a count, so two rows can be merged by
 //! concatenating their bytes. To keep writes cheap, there is no global index from locks to rows.
-//! Instead, a query for a lock scans the hashes (the *lock index*) of each row.
+//! Instead, compaction scans the hashes (the *lock index*) of each row.
 //!
 //! The events are compressed to save memory, since the same sessions, owners and names recur. Most
 //! of the history remains in memory regardless of the configured cache size, because sled's cache
@@ -117,8 +117,11 @@ impl<'a> Head<'a> {
 
 /// Decodes the events of an encoded row, oldest first.
 pub(super) fn events(row: &[u8]) -> Result<Vec<Event>, StoreError> {
-    let bytes = Head::parse(row)?.decompress()?;
-    let mut rest = &bytes[..];
+    decode(&Head::parse(row)?.decompress()?)
+}
+
+/// Decodes [`Row::events`].
+pub(super) fn decode(mut rest: &[u8]) -> Result<Vec<Event>, StoreError> {
     let mut events = Vec::new();
     while !rest.is_empty() {
         let (event, remaining) = codec::decode_prefix(rest)?;

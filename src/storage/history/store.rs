@@ -27,19 +27,20 @@
 //! A *group* consists of the locks whose names share the prefix before the first `/`.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::Bound;
 use std::path::Path;
 use std::time::Duration;
 
 use lockring_core::{Event, LockName, codec};
 use parking_lot::Mutex;
-use sled::Db;
+use sled::{Db, IVec};
 
 use super::Options;
 use super::counts::{Counts, counter_index};
 use super::gaps::{Gap, Gaps};
-use super::query_result::QueryResult;
+use super::query::{Cursor, HistoryPage, Query};
 use super::row::{self, Head, Row, number};
+use super::summary::Summary;
 use super::table::{Changes, Table};
 
 const FORMAT: u8 = 6;
@@ -69,6 +70,9 @@ const ROWS_EVICTED_MAX: usize = 8;
 const ROWS_COMPACTED_MAX: usize = 4;
 /// Like [`ROWS_COMPACTED_MAX`], but limits the rows that compaction examines.
 const ROWS_EXAMINED_MAX: usize = 256;
+/// The number of events after which a query stops reading, even if its page is not full. With the
+/// default limits, the whole history has fewer.
+const READ_EVENTS_MAX: usize = 300_000;
 
 /// How long to wait for a recently closed database to release its file lock, and how often to
 /// retry.
@@ -103,7 +107,7 @@ pub(super) struct Store {
 }
 
 /// The store's in-memory state.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct State {
     /// The last revision that is recorded or in a known gap. Persisted under [`KEY_LAST`].
     last_revision: u64,
@@ -124,6 +128,30 @@ struct State {
     /// The total number of stored events.
     events: u64,
     counts: Counts,
+    /// The summary of each row, by the row's key.
+    rows: BTreeMap<u64, Summary>,
+}
+
+impl State {
+    fn put_row(
+        &mut self,
+        up_to: u64,
+        row: &Row,
+        summary: Summary,
+        batch: &mut Changes,
+    ) -> Result<(), StoreError> {
+        let (bytes, locks) = row.encode()?;
+        batch.insert(row::row_key(up_to), bytes);
+        batch.insert(row::locks_key(up_to), locks);
+        self.rows.insert(up_to, summary);
+        Ok(())
+    }
+
+    fn remove_row(&mut self, up_to: u64, batch: &mut Changes) {
+        batch.remove(row::row_key(up_to));
+        batch.remove(row::locks_key(up_to));
+        self.rows.remove(&up_to);
+    }
 }
 
 impl Store {
@@ -153,6 +181,7 @@ impl Store {
             compaction_cursor: 0,
             events: 0,
             counts: Counts::new(options),
+            rows: BTreeMap::new(),
         };
         if let Some(gaps) = db.get(KEY_GAPS)? {
             state.gaps = codec::decode(&gaps)?;
@@ -186,6 +215,7 @@ impl Store {
 
             state.events += events.len() as u64;
             state.counts.add(&events);
+            state.rows.insert(up_to, summarize(&events));
             expected_previous = up_to;
         }
         if expected_previous < state.newest_row {
@@ -219,30 +249,32 @@ impl Store {
             return Ok(());
         }
 
-        let is_new = |event: &&Event| event.revision > known;
-        let new_events = || events.iter().copied().filter(is_new);
+        let events = &events[events.partition_point(|event| event.revision <= known)..];
         let gaps_before = state.gaps.clone();
         let groups_before = state.groups_compacted_up_to.clone();
         // If `after` is above the last known revision, the revisions in between are a gap.
         state.gaps.push(known, after);
 
         let mut batch = Changes::default();
-        if let Some(latest_event) = new_events().next_back() {
-            let mut new_row = Row::of(new_events());
+        if let Some(latest_event) = events.last() {
+            let mut new_row = Row::of(events.iter().copied());
             new_row.previous = state.newest_row;
-            self.merge_smaller_rows(&mut new_row, &mut batch)?;
+            self.merge_smaller_rows(&mut state, &mut new_row, &mut batch)?;
             // The key of the last existing row that was not merged into the new row. Only rows up
             // to this key can be evicted or compacted.
             let last_unmerged = new_row.previous;
 
-            let (bytes, locks) = new_row.encode()?;
-            batch.insert(row::row_key(up_to), bytes);
-            batch.insert(row::locks_key(up_to), locks);
+            let summary = if last_unmerged == state.newest_row {
+                Summary::of(events)
+            } else {
+                summarize(&row::decode(&new_row.events)?)
+            };
+            state.put_row(up_to, &new_row, summary, &mut batch)?;
             batch.insert(KEY_NEWEST, up_to.to_be_bytes());
 
             state.newest_row = up_to;
-            state.events += new_events().count() as u64;
-            for event in new_events() {
+            state.events += events.len() as u64;
+            for event in events {
                 state.counts.add(std::slice::from_ref(event));
             }
 
@@ -264,7 +296,12 @@ impl Store {
 
     /// Merges the preceding rows into `new_row`, as long as each is no larger than `new_row` and
     /// the result is within the size limit.
-    fn merge_smaller_rows(&self, new_row: &mut Row, batch: &mut Changes) -> Result<(), StoreError> {
+    fn merge_smaller_rows(
+        &self,
+        state: &mut State,
+        new_row: &mut Row,
+        batch: &mut Changes,
+    ) -> Result<(), StoreError> {
         let small_history_max = self.options.events_max * ROW_BYTES_PER_EVENT_KEPT;
         let bytes_max = usize::try_from(small_history_max)
             .map_or(ROW_BYTES_MAX, |bytes| bytes.min(ROW_BYTES_MAX));
@@ -273,21 +310,26 @@ impl Store {
             if length > new_row.events.len() || new_row.events.len() + length > bytes_max {
                 break;
             }
-            let row_key = row::row_key(new_row.previous);
-            let locks_key = row::locks_key(new_row.previous);
-            let locks = self.db.get(&locks_key)?.unwrap_or_default();
-            new_row.prepend(Row::parse(&bytes, &locks)?);
-            batch.remove(row_key);
-            batch.remove(locks_key);
+            let locks = self.db.get(row::locks_key(new_row.previous))?;
+            state.remove_row(new_row.previous, batch);
+            new_row.prepend(Row::parse(&bytes, &locks.unwrap_or_default())?);
         }
         Ok(())
     }
 
     /// The number of events above which whole rows are evicted: 9/8 of `events_max`.
     ///
-    /// Compaction starts earlier, at `events_max`, and is preferred because it spares quiet locks.
+    /// Compaction starts earlier, and is preferred because it spares quiet locks.
     const fn eviction_threshold(&self) -> u64 {
         self.options.events_max / 8 * 9
+    }
+
+    /// The number of events above which a compaction pass starts: 33/32 of `events_max`.
+    ///
+    /// A pass rewrites each row from which it deletes an event. If passes started at `events_max`,
+    /// each would have little to delete, and they would rewrite the same rows over and over.
+    const fn compaction_threshold(&self) -> u64 {
+        self.options.events_max + self.options.events_max / 32
     }
 
     /// The number of events above which compaction is falling behind: 17/16 of `events_max`.
@@ -307,22 +349,21 @@ impl Store {
         now_ms: u64,
         batch: &mut Changes,
     ) -> Result<(), StoreError> {
-        let rows = self.db.range(row::row_key(0)..=row::row_key(last_unmerged));
-        for entry in rows.take(ROWS_EVICTED_MAX) {
-            let (key, bytes) = entry?;
-            let events = row::events(&bytes)?;
+        for _ in 0..ROWS_EVICTED_MAX {
+            let Some((&up_to, oldest)) = state.rows.range(..=last_unmerged).next() else {
+                break;
+            };
             // A row that compaction has emptied has no timestamp, so treat it as expired.
-            let age = events
-                .last()
-                .map_or(u64::MAX, |event| now_ms.saturating_sub(event.at.0));
+            let age = oldest
+                .newest
+                .map_or(u64::MAX, |at| now_ms.saturating_sub(at.0));
             let has_too_many = state.events > self.eviction_threshold();
             if !has_too_many && age <= self.options.age_ms_max {
                 break;
             }
 
-            let up_to = number(&key[1..])?;
-            batch.remove(row::row_key(up_to));
-            batch.remove(row::locks_key(up_to));
+            let events = row::events(&self.row(up_to)?)?;
+            state.remove_row(up_to, batch);
             state.gaps.extend_first(up_to);
             state
                 .groups_compacted_up_to
@@ -348,6 +389,9 @@ impl Store {
         }
 
         if state.compaction_cursor == 0 || !state.counts.has_excess() {
+            if state.events <= self.compaction_threshold() {
+                return Ok(());
+            }
             state.compaction_cursor = 0;
             state.counts.compute_excess();
         }
@@ -378,13 +422,12 @@ impl Store {
                 continue;
             }
 
-            let mut compacted = self.compact_row(state, examined_key)?;
+            let (mut compacted, summary) = self.compact_row(state, examined_key)?;
             if is_busy {
                 rows_compacted += 1;
             }
             if let Some((up_to, previous)) = empty_row {
-                batch.remove(row::row_key(up_to));
-                batch.remove(row::locks_key(up_to));
+                state.remove_row(up_to, batch);
                 compacted.previous = previous;
             }
             empty_row = compacted
@@ -392,9 +435,7 @@ impl Store {
                 .is_empty()
                 .then_some((examined_key, compacted.previous));
 
-            let (bytes, locks) = compacted.encode()?;
-            batch.insert(row::row_key(examined_key), bytes);
-            batch.insert(row::locks_key(examined_key), locks);
+            state.put_row(examined_key, &compacted, summary, batch)?;
         }
 
         // `examined_key` is 0 if there were no more rows to examine. The next call then starts a
@@ -405,10 +446,8 @@ impl Store {
 
     /// Returns a row without the excess events of busy locks and groups, and records their deletion
     /// in `state`.
-    fn compact_row(&self, state: &mut State, up_to: u64) -> Result<Row, StoreError> {
-        let Some(bytes) = self.db.get(row::row_key(up_to))? else {
-            return Err(StoreError::Format("a row is missing"));
-        };
+    fn compact_row(&self, state: &mut State, up_to: u64) -> Result<(Row, Summary), StoreError> {
+        let bytes = self.row(up_to)?;
         let mut kept = Vec::new();
         for event in row::events(&bytes)? {
             let hashes = row::hashes_of(&event);
@@ -434,101 +473,94 @@ impl Store {
         }
         let mut compacted = Row::of(&kept);
         compacted.previous = Head::parse(&bytes)?.previous;
-        Ok(compacted)
+        Ok((compacted, summarize(&kept)))
     }
 
-    /// Returns the events of `lock` with revisions above `after`, oldest first.
-    pub(super) fn of_lock(
-        &self,
-        lock: &LockName,
-        after: u64,
-        limit: usize,
-    ) -> Result<QueryResult, StoreError> {
-        let _state_guard = self.state.lock();
-        let hash = row::lock_hash(lock);
-        let mut result = QueryResult::new(after.saturating_add(1)..=u64::MAX, limit);
-        for entry in self.db.range(above(after, row::locks_key)) {
-            let (key, locks) = entry?;
-            if !row::contains_hash(&locks, hash) {
+    fn row(&self, up_to: u64) -> Result<IVec, StoreError> {
+        let bytes = self.db.get(row::row_key(up_to))?;
+        bytes.ok_or(StoreError::Format("a row is missing"))
+    }
+
+    /// Returns a page of events, without its gaps.
+    pub(super) fn read(&self, query: &Query) -> Result<HistoryPage, StoreError> {
+        let mut page = HistoryPage::default();
+        let mut cursor = query.cursor;
+        let mut events_read = 0;
+        // Rows can be merged between two iterations, so the position is a revision, not a row.
+        while let Some((up_to, bytes)) = self.next_row(query, cursor)? {
+            let mut events = row::events(&bytes)?;
+            events_read += events.len();
+            let end = match cursor {
+                Cursor::After(_) => up_to,
+                Cursor::Before(_) => {
+                    events.reverse();
+                    Head::parse(&bytes)?.previous + 1
+                }
+            };
+
+            for event in events {
+                if cursor.precedes(event.revision)
+                    && query.filter.iter().all(|filter| filter.matches(&event))
+                {
+                    page.push(event, query.limit);
+                }
+                if page.next.is_some() {
+                    return Ok(page);
+                }
+            }
+
+            if events_read >= READ_EVENTS_MAX {
+                page.next = Some(end);
+                break;
+            }
+            cursor = cursor.moved_to(end);
+        }
+        Ok(page)
+    }
+
+    /// Returns the key and the bytes of the next row beyond `cursor` that may contain a match.
+    fn next_row(&self, query: &Query, cursor: Cursor) -> Result<Option<(u64, IVec)>, StoreError> {
+        let state = self.state.lock();
+        let rows = &state.rows;
+        let candidates: &mut dyn Iterator<Item = _> = match cursor {
+            Cursor::After(after) => &mut rows.range((Bound::Excluded(after), Bound::Unbounded)),
+            Cursor::Before(before) => {
+                // The key of a row is its last revision, so the row that contains `last` can have a
+                // higher key.
+                let last = before.saturating_sub(1);
+                let first = rows.range(last..).next();
+                &mut first.into_iter().chain(rows.range(..last).rev())
+            }
+        };
+
+        for (&up_to, summary) in candidates {
+            let filter = query.filter.as_ref();
+            if filter.is_some_and(|filter| !summary.may_match(filter)) {
                 continue;
             }
-            let bytes = self
-                .db
-                .get(row::row_key(number(&key[1..])?))?
-                .ok_or(StoreError::Format("a row is missing"))?;
-            let events = row::events(&bytes)?.into_iter();
-            result.extend(events.filter(|event| row::lock_of(event) == Some(lock)));
-            if result.more {
-                break;
-            }
-        }
-        Ok(result)
-    }
-
-    /// Returns the events with revisions above `revision`, oldest first.
-    pub(super) fn since(&self, revision: u64, limit: usize) -> Result<QueryResult, StoreError> {
-        let _state_guard = self.state.lock();
-        let mut result = QueryResult::new(revision.saturating_add(1)..=u64::MAX, limit);
-        for entry in self.db.range(above(revision, row::row_key)) {
-            let (_, bytes) = entry?;
-            result.extend(row::events(&bytes)?);
-            if result.more {
-                break;
-            }
-        }
-        Ok(result)
-    }
-
-    /// Returns the events below `revision`, newest first. If `lock` is set, returns only that
-    /// lock's events.
-    pub(super) fn before(
-        &self,
-        lock: Option<&LockName>,
-        revision: u64,
-        limit: usize,
-    ) -> Result<QueryResult, StoreError> {
-        let _state_guard = self.state.lock();
-        let hash = lock.map(row::lock_hash);
-        let last = revision.saturating_sub(1);
-        let mut result = QueryResult::new(0..=last, limit);
-        // The key of a row is its last revision, so the row that contains `last` can have a higher
-        // key.
-        let mut rows_from_last = self
-            .db
-            .range(row::locks_key(last)..=row::locks_key(u64::MAX));
-        let first_row = rows_from_last.next();
-        let earlier_rows = self.db.range(row::locks_key(0)..row::locks_key(last));
-
-        for entry in first_row.into_iter().chain(earlier_rows.rev()) {
-            let (key, locks) = entry?;
-            if hash.is_some_and(|hash| !row::contains_hash(&locks, hash)) {
+            // The summary of a row with many long names admits almost any name.
+            if let Some(lock) = filter.and_then(|filter| filter.lock.as_ref())
+                && let Some(locks) = self.db.get(row::locks_key(up_to))?
+                && !row::contains_hash(&locks, row::lock_hash(lock))
+            {
                 continue;
             }
-            let bytes = self
-                .db
-                .get(row::row_key(number(&key[1..])?))?
-                .ok_or(StoreError::Format("a row is missing"))?;
-            let events = row::events(&bytes)?.into_iter().rev();
-            result.extend(events.filter(|event| lock.is_none() || row::lock_of(event) == lock));
-            if result.more {
-                break;
+            let bytes = self.row(up_to)?;
+            let first_revision = Head::parse(&bytes)?.previous + 1;
+            if cursor.precedes(first_revision) || cursor.precedes(up_to) {
+                return Ok(Some((up_to, bytes)));
             }
         }
-        Ok(result)
+        Ok(None)
     }
 
-    /// Returns the gaps above revision `after`. If `lock` is set, omits compactions that cannot
+    /// Returns the gaps. If `lock` is set, omits compactions that cannot
     /// have affected that lock.
     ///
     /// Events reach the store through the history thread's queue, and are dropped if that queue is
     /// full. `dropped_up_to` is the last revision that was dropped. If the store has not reached
     /// that revision, the revisions up to it are also reported as a gap.
-    pub(super) fn missing(
-        &self,
-        lock: Option<&LockName>,
-        after: u64,
-        dropped_up_to: u64,
-    ) -> Vec<Gap> {
+    pub(super) fn missing(&self, lock: Option<&LockName>, dropped_up_to: u64) -> Vec<Gap> {
         let state = self.state.lock();
         let mut gaps = state.gaps.clone();
         gaps.push(state.last_revision, dropped_up_to);
@@ -545,7 +577,7 @@ impl Store {
         {
             gaps.extend_first(*up_to);
         }
-        gaps.above(after)
+        gaps.0
     }
 
     /// Makes all writes durable.
@@ -588,9 +620,8 @@ fn is_locked(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(_)) && error.to_string().contains("could not acquire lock")
 }
 
-/// The key range of the rows that contain revisions above `revision`.
-fn above(revision: u64, key: fn(u64) -> Vec<u8>) -> RangeInclusive<Vec<u8>> {
-    key(revision.saturating_add(1))..=key(u64::MAX)
+fn summarize(events: &[Event]) -> Summary {
+    Summary::of(&Vec::from_iter(events))
 }
 
 /// Whether a row's lock index contains the lock hash and the group hash of each of the row's

@@ -140,7 +140,7 @@ async fn history_is_searched_by_prefix_owner_and_time() {
 }
 
 #[tokio::test]
-async fn search_of_a_long_history_continues_after_an_empty_page() {
+async fn search_of_a_long_history_takes_one_request() {
     let node = Node::alone().await;
     let session = node.session("busy").await;
     for part in 0..33 {
@@ -150,12 +150,19 @@ async fn search_of_a_long_history_continues_after_an_empty_page() {
         node.post("/v1/acquire", &body).await.success(200);
     }
     node.hold("quiet").await;
-    let first = node.get("/v1/history?prefix=q").await.success(200);
-    assert_eq!(first["events"].as_array().unwrap().len(), 0);
-    let path = format!("/v1/history?prefix=q&after={}", first["next"]);
-    let second = node.get(&path).await.success(200);
-    assert_eq!(second["events"][0]["lock"], "quiet");
-    assert!(second.get("next").is_none());
+    let page = node.get("/v1/history?prefix=q").await.success(200);
+    assert_eq!(page["events"][0]["lock"], "quiet");
+    assert!(page.get("next").is_none());
+
+    let reason = r#"{"reason":"test"}"#;
+    node.post("/v1/locks/busy%2F7%2F7/break", reason)
+        .await
+        .success(200);
+    let (session, fence) = node.hold("released").await;
+    node.release("released", &session, fence).await.success(200);
+    let page = node.get("/v1/history?lost=true").await.success(200);
+    assert_eq!(page["events"].as_array().unwrap().len(), 1, "{page}");
+    assert_eq!(page["events"][0]["lock"], "busy/7/7");
     node.stop().await;
 }
 

@@ -1,4 +1,5 @@
 mod limits;
+mod search;
 
 use std::sync::atomic::AtomicUsize;
 
@@ -8,6 +9,34 @@ use lockring_core::{
 };
 
 use super::*;
+
+impl History {
+    fn of_lock(
+        &self,
+        lock: &LockName,
+        after: u64,
+        limit: usize,
+    ) -> Result<HistoryPage, HistoryError> {
+        self.read(&Query {
+            filter: Some(Filter::of_lock(lock)),
+            cursor: Cursor::After(after),
+            limit,
+        })
+    }
+
+    fn before(
+        &self,
+        lock: Option<&LockName>,
+        before: u64,
+        limit: usize,
+    ) -> Result<HistoryPage, HistoryError> {
+        self.read(&Query {
+            filter: lock.map(Filter::of_lock),
+            cursor: Cursor::Before(before),
+            limit,
+        })
+    }
+}
 
 fn test_options() -> Options {
     Options {
@@ -518,7 +547,7 @@ fn events_before_any_revision_are_found_newest_first() {
         let earlier: Vec<u64> = recorded.filter(|revision| *revision < before).collect();
         let page = history.before(None, before, 12).unwrap();
         assert_eq!(revisions(&page), earlier[..earlier.len().min(12)]);
-        assert_eq!(page.more, earlier.len() > 12);
+        assert_eq!(page.next.is_some(), earlier.len() > 12);
         assert_eq!(page.missing.contains(&gap(20, 24)), before > 21);
 
         let of_a: Vec<u64> = earlier.into_iter().filter(|it| it % 3 == 0).collect();
