@@ -1,7 +1,8 @@
 //! Compares lockring with etcd, ZooKeeper and Redis by running the same workloads on the same host.
 //!
 //! ```text
-//! main        runs the rounds; in each round, every system runs its workloads
+//! main        runs the rounds; in each round, the systems take turns at each workload
+//!  ├─ running    starts and warms up the cluster of any system
 //!  ├─ workload   defines what the clients do, using the load generator in `load/`
 //!  │   └─ systems    starts each system's servers and sends requests in its protocol
 //!  │       └─ servers    manages the server processes and the `latency_proxy` between them
@@ -12,19 +13,22 @@
 //!      └─ results    stores the measurements of all rounds for `table` and `plots`
 //! ```
 //!
-//! All clients run on one thread, which leaves the other CPUs to the servers. Only one system runs
-//! at a time, and it starts with empty data directories in each round.
+//! All clients run on one thread, which leaves the other CPUs to the servers. Only one system is under
+//! load at a time, and each starts with empty data directories in each round.
 
 mod latency_proxy;
 mod machine;
 mod plots;
 mod report;
 mod results;
+mod running;
 mod servers;
 mod systems;
 mod table;
 mod workload;
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,12 +38,11 @@ use lockring_load::Figures;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
-use tokio::time::{sleep, timeout};
 
 use machine::Floor;
-use results::{Measurement, Metric, Results};
-use servers::Servers;
-use systems::{Cluster, Etcd, Handler, Lockring, Redis, RedisProtocol, System, ZooKeeper};
+use results::{Measurement, Results};
+use running::Running;
+use systems::System;
 use workload::{Scale, Workload};
 
 /// Compare lockring with etcd, ZooKeeper and Redis on this host
@@ -104,9 +107,8 @@ const UNPUBLISHED: &str = "target/bench";
 /// Long enough to fill lockring's idempotency window and event history, and for ZooKeeper's JVM to
 /// compile its hot code.
 const WARM_UP: Duration = Duration::from_secs(30);
-const DISK_SETTLE_TIME: Duration = Duration::from_secs(2);
-/// Timeout for one workload. No workload should take this long.
-const TIMEOUT: Duration = Duration::from_secs(900);
+
+type Clusters = BTreeMap<System, Box<dyn Running>>;
 
 fn main() -> Result<()> {
     let options = Options::parse();
@@ -161,13 +163,17 @@ impl Options {
 
         for round in 1..=rounds {
             results.floor.push(Floor::measure(&self.data_dir)?);
-            for system in &systems {
-                eprintln!("Round {round} of {rounds}: {}", system.name());
-                for workloads in self.clusters(*system, &results) {
-                    results
-                        .measurements
-                        .extend(self.measure(*system, &workloads).await?);
+            let mut clusters = Clusters::new();
+            let mut previous = None;
+            for workload in self.workloads(round) {
+                eprintln!("Round {round} of {rounds}: {}", workload.name());
+                if previous.replace(workload.round_trip()) != Some(workload.round_trip())
+                    || workload.needs_own_cluster()
+                {
+                    clusters.clear();
                 }
+                let measured = self.take_turns(&systems, workload, &mut clusters).await?;
+                results.measurements.extend(measured);
                 report::write(&results, checkpoint_dir)?;
             }
         }
@@ -222,104 +228,90 @@ impl Options {
         Ok(installed)
     }
 
-    /// The workloads of one system in one round, grouped by the cluster on which they run.
-    fn clusters(&self, system: System, results: &Results) -> Vec<Vec<Workload>> {
-        let chosen = Workload::value_variants()
-            .iter()
-            .copied()
-            .filter(|workload| {
-                // Measure memory only in the first round, because it hardly varies and acquiring a
-                // million leases takes minutes.
-                let is_done = *workload == Workload::Leases
-                    && results.summary(system, *workload, Metric::Memory).is_some();
-                let is_chosen = self.workloads.is_empty() || self.workloads.contains(workload);
-                is_chosen && !is_done && workload.is_supported_by(system)
-            });
-
-        let (alone, together): (Vec<_>, Vec<_>) =
-            chosen.partition(|workload| workload.needs_own_cluster());
-        let mut clusters: Vec<_> = together
-            .chunk_by(|a, b| a.round_trip() == b.round_trip())
-            .map(<[_]>::to_vec)
-            .collect();
-
-        for workload in alone {
-            let is_repeated = workload == Workload::Failover && !self.quick;
-            let times = if is_repeated { KILLS } else { 1 };
-            clusters.extend(std::iter::repeat_n(vec![workload], times));
-        }
-        clusters
+    /// The workloads of one round.
+    fn workloads(&self, round: u32) -> Vec<Workload> {
+        let times = |workload| match workload {
+            _ if !self.workloads.is_empty() && !self.workloads.contains(&workload) => 0,
+            // Memory hardly varies, and acquiring a million leases takes minutes.
+            Workload::Leases if round > 1 => 0,
+            Workload::Failover if !self.quick => KILLS,
+            _ => 1,
+        };
+        let all = Workload::value_variants().iter().copied();
+        all.flat_map(|workload| std::iter::repeat_n(workload, times(workload)))
+            .collect()
     }
 
-    /// Runs `workloads` on one cluster. After an error, retries on a new cluster.
-    async fn measure(&self, system: System, workloads: &[Workload]) -> Result<Vec<Measurement>> {
+    /// Runs one workload on each system that supports it, one directly after the other, so that a
+    /// slow minute of the host affects all of them.
+    async fn take_turns(
+        &self,
+        systems: &[System],
+        workload: Workload,
+        clusters: &mut Clusters,
+    ) -> Result<Vec<Measurement>> {
+        let systems = systems.iter().copied();
+        let systems = systems.filter(|system| workload.is_supported_by(*system));
+        if workload.needs_warm_up() {
+            for system in systems.clone() {
+                if let Err(error) = self.cluster(system, workload, clusters).await {
+                    eprintln!("  cannot start {}: {error:#}", system.name());
+                }
+            }
+        }
+
+        let mut measurements = Vec::new();
+        for system in systems {
+            let figures = self.measure(system, workload, clusters).await;
+            let figures =
+                figures.with_context(|| format!("{}, {}", system.name(), workload.name()))?;
+            eprintln!("  {}: {figures}", system.name());
+            measurements.push(Measurement {
+                system,
+                workload,
+                figures,
+            });
+        }
+        Ok(measurements)
+    }
+
+    /// Runs a workload on one system. After an error, retries on a new cluster.
+    async fn measure(
+        &self,
+        system: System,
+        workload: Workload,
+        clusters: &mut Clusters,
+    ) -> Result<Figures> {
         let attempts = if self.quick { 1 } else { ATTEMPTS };
         let mut attempt = 1;
         loop {
-            let scale = self.scale();
-            let data = self.data_dir.as_path();
-            let measured = match system {
-                System::Lockring => measure::<Lockring>(workloads, scale, data).await,
-                System::Etcd => measure::<Etcd>(workloads, scale, data).await,
-                System::ZooKeeper => measure::<ZooKeeper>(workloads, scale, data).await,
-                System::Redlock => measure::<Redis<3>>(workloads, scale, data).await,
-                System::Redis => measure::<Redis<1>>(workloads, scale, data).await,
-                System::RedisProtocol => measure::<RedisProtocol>(workloads, scale, data).await,
-                System::Handler => measure::<Handler>(workloads, scale, data).await,
+            let measured = match self.cluster(system, workload, clusters).await {
+                Ok(cluster) => cluster.run(workload, self.scale()).await,
+                Err(error) => Err(error),
             };
-
+            if measured.is_err() || workload.needs_own_cluster() {
+                clusters.remove(&system);
+            }
             match measured {
-                Ok(all) => {
-                    let measurements = all.into_iter().map(|(workload, figures)| Measurement {
-                        system,
-                        workload,
-                        figures,
-                    });
-                    return Ok(measurements.collect());
-                }
                 Err(error) if attempt < attempts => eprintln!("  retrying after error: {error:#}"),
-                Err(error) => return Err(error.context(system.name())),
+                measured => return measured,
             }
             attempt += 1;
         }
     }
-}
 
-/// Starts a cluster, and runs the workloads on it sequentially.
-async fn measure<C: Cluster>(
-    workloads: &[Workload],
-    scale: Scale,
-    data: &Path,
-) -> Result<Vec<(Workload, Figures)>> {
-    let mut servers = Servers::new(data, workloads[0].round_trip())?;
-    let cluster = C::start(&mut servers).await?;
-    servers.wait_until(async || cluster.leader().await).await?;
-
-    if workloads[0].needs_warm_up() {
-        let scale = Scale {
-            measured: scale.warm_up,
-            ..scale
-        };
-        let warm_up = Workload::Clients256.run(&cluster, &mut servers, scale);
-        let figures = timeout(TIMEOUT, warm_up).await?.context("warm-up")?;
-        eprintln!("  warm-up: {figures}");
+    /// Returns the cluster of a system, and starts it if it is not running.
+    async fn cluster<'a>(
+        &self,
+        system: System,
+        workload: Workload,
+        clusters: &'a mut Clusters,
+    ) -> Result<&'a mut Box<dyn Running>> {
+        Ok(match clusters.entry(system) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert(running::start(system, workload, self.scale(), &self.data_dir).await?)
+            }
+        })
     }
-
-    // The previous cluster's data has just been deleted, and the file system frees the blocks
-    // asynchronously. That can delay every fsync on the disk by 40 ms, which is enough to determine
-    // the p99 latency of a paced workload. Let the disk settle before measuring.
-    rustix::fs::sync();
-    sleep(scale.measured.min(DISK_SETTLE_TIME)).await;
-
-    let mut all = Vec::new();
-    for workload in workloads {
-        let figures = timeout(TIMEOUT, workload.run(&cluster, &mut servers, scale))
-            .await
-            .with_context(|| format!("timed out after {TIMEOUT:?}"))
-            .flatten()
-            .with_context(|| workload.name())?;
-        eprintln!("  {}: {figures}", workload.name());
-        all.push((*workload, figures));
-    }
-    Ok(all)
 }

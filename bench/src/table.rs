@@ -42,7 +42,7 @@ const ROWS: [Row; 16] = {
 /// The workloads in the top-level README's table, which shows the first entry of [`ROWS`] for each.
 const HEADLINES: [Workload; 5] = {
     use Workload::*;
-    [Clients1, Spread256, SharedClient, HotLock, Failover]
+    [Clients1, Clients256, SharedClient, HotLock, Failover]
 };
 
 /// The lines that enclose the generated table in the top-level README.
@@ -85,7 +85,8 @@ pub(crate) fn page(results: &Results) -> String {
          neither.\n\n\
          The table shows the median of all rounds, with the range in parentheses. Acquiring \
          and releasing a lock counts as two operations. The last column shows the factor by \
-         which lockring outperforms etcd.\n\n\
+         which lockring outperforms the better of etcd and ZooKeeper. Redlock and a single \
+         Redis do not replicate their locks by consensus.\n\n\
          {main}\n\
          ## Interpreting the results\n\n\
          When 16 clients contend for one lock, etcd's grant rate is limited by its lock \
@@ -133,7 +134,7 @@ pub(crate) fn update_readme(results: &Results, path: &Path) -> Result<()> {
         ROWS.into_iter()
             .find(|(_, row_workload, _)| *row_workload == workload)
     });
-    let systems = [System::Lockring, System::Etcd, System::Redis];
+    let systems = [System::Lockring, System::Etcd, System::ZooKeeper];
     let table = main_table(results, &systems, rows.into_iter().flatten());
     fs::write(path, format!("{before}{start}{table}{end}{after}")).with_context(context)
 }
@@ -145,7 +146,7 @@ fn main_table(
 ) -> String {
     let mut header = vec![String::new()];
     header.extend(systems.iter().map(|system| system.name().to_owned()));
-    header.push("lockring : etcd".to_owned());
+    header.push("lockring : best replicated peer".to_owned());
 
     let rows = rows.into_iter().map(|(title, workload, metric)| {
         let median = |system| Some(results.summary(system, workload, metric)?.median);
@@ -155,8 +156,12 @@ fn main_table(
             .iter()
             .map(|system| with_range(results, *system, workload, metric));
         row.extend(values.map(cell));
-        let ratio = improvement_factor(metric, median(System::Lockring), median(System::Etcd));
-        // Omit the ratio for failover, where it would only reflect etcd's default election timeout.
+        let ratio = systems
+            .iter()
+            .filter(|system| system.is_replicated_peer())
+            .filter_map(|peer| improvement_factor(metric, median(System::Lockring), median(*peer)))
+            .min_by(f64::total_cmp);
+        // Omit the ratio for failover, where it would only reflect the peers' default timeouts.
         let ratio = ratio.filter(|_| metric != Metric::Gap);
         row.push(cell(ratio.map(|ratio| format!("{ratio:.1}×"))));
         row

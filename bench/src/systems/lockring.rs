@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 use lockring_client::wire::InitCluster;
 use lockring_client::{Endpoint, LockGuard, Tls};
 use lockring_load::{Client, DirectClient};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::{Cluster, TLS_FILES, TTL, generate_certificates};
@@ -16,7 +15,7 @@ use crate::servers::{Servers, free_ports};
 
 /// The access token of the measured clients.
 const BUSY_TOKEN: &str = "token-of-the-clients-that-are-measured";
-/// The access token of a second, mostly idle tenant; see `Lockring::neighbour`.
+/// The access token of a second, mostly idle tenant; see `Lockring::background_load`.
 const QUIET_TOKEN: &str = "token-of-their-quiet-neighbour";
 const NEIGHBOUR_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -30,9 +29,6 @@ pub(crate) struct Lockring {
     /// The nodes' addresses for Redis clients.
     pub(super) redis: Vec<String>,
     tls: Option<Tls>,
-    /// A background task that acquires about five locks per second as a second tenant, so that the
-    /// nodes have to schedule work among multiple tenants.
-    neighbour: JoinSet<()>,
 }
 
 impl Lockring {
@@ -70,7 +66,6 @@ impl Lockring {
             nodes,
             redis: ports.iter().map(|[.., redis]| address(*redis)).collect(),
             tls,
-            neighbour: JoinSet::new(),
         };
 
         let client = cluster.client(BUSY_TOKEN)?;
@@ -114,16 +109,20 @@ impl Cluster for Lockring {
 
     async fn start(servers: &mut Servers) -> Result<Self> {
         let [ca, ..] = generate_certificates(servers)?;
-        let mut cluster =
-            Self::start_with(servers, Some(Tls::builder().ca_pem(ca).build()?)).await?;
-        let client = cluster.client(QUIET_TOKEN)?;
-        cluster.neighbour.spawn_local(async move {
-            loop {
-                drop(client.lock("neighbour").await);
-                sleep(NEIGHBOUR_INTERVAL).await;
-            }
-        });
-        Ok(cluster)
+        Self::start_with(servers, Some(Tls::builder().ca_pem(ca).build()?)).await
+    }
+
+    /// Acquires about five locks per second as a second tenant, so that the nodes have to schedule
+    /// work among multiple tenants.
+    async fn background_load(&self) -> anyhow::Error {
+        let client = match self.client(QUIET_TOKEN) {
+            Ok(client) => client,
+            Err(error) => return error,
+        };
+        loop {
+            drop(client.lock("neighbour").await);
+            sleep(NEIGHBOUR_INTERVAL).await;
+        }
     }
 
     async fn leader(&self) -> Result<usize> {

@@ -61,6 +61,11 @@ pub(crate) trait Cluster: Sized {
 
     /// Opens a single client, and returns one handle to it for each of `tasks` tasks.
     async fn shared_clients(&self, tasks: usize) -> Result<Vec<Self::SharedClient>>;
+
+    /// Work that runs beside each workload. Returns only if it fails.
+    async fn background_load(&self) -> anyhow::Error {
+        std::future::pending().await
+    }
 }
 
 impl System {
@@ -85,6 +90,11 @@ impl System {
             Self::Redlock | Self::Redis => first_line("redis-server", &["--version"]),
             Self::Handler => Ok("axum".to_owned()),
         }
+    }
+
+    /// Whether this is another system that replicates its locks by consensus.
+    pub(crate) fn is_replicated_peer(self) -> bool {
+        matches!(self, Self::Etcd | Self::ZooKeeper)
     }
 
     /// Whether this system appears in the plots and the main table. The table of all workloads
