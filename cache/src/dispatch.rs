@@ -19,6 +19,10 @@ use crate::store::Store;
 use crate::transaction::Transaction;
 use crate::{execute, values};
 
+/// How many keys of an `MGET` are read between two looks at the clock, which cost a tenth as much
+/// as reading a small value.
+const READS_PER_CLOCK_CHECK: usize = 32;
+
 /// Why dispatching has paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pause {
@@ -119,6 +123,7 @@ impl<'a> Dispatcher<'a> {
         let store = &mut *self.node.store();
         let started = Instant::now();
         let memory_max = room.saturating_add(queue.memory() + self.memory());
+        let mut steps = 0_usize;
         loop {
             if let Some(pause) = self.parse_request(input, queue) {
                 return pause;
@@ -139,7 +144,12 @@ impl<'a> Dispatcher<'a> {
             if self.plan.is_none() {
                 input.advance();
             }
-            if started.elapsed() >= TIME_SLICE {
+
+            steps += 1;
+            let is_quick = self.plan.as_ref().is_some_and(Plan::only_replies);
+            if (!is_quick || steps.is_multiple_of(READS_PER_CLOCK_CHECK))
+                && started.elapsed() >= TIME_SLICE
+            {
                 return Pause::Yield;
             }
         }

@@ -136,6 +136,7 @@ mod command;
 mod values;
 mod tls;
 mod config;
+mod output;
 mod peer;
 mod origin;
 mod node;

@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Buf;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry::Occupied;
 use lockring_resp::{Proto, Replies};
 
-use crate::buffer::Buffer;
 use crate::command::OwnedOperation;
 use crate::limits::{MESSAGE_BYTES_MAX, WINDOW_BYTES, WINDOW_OPERATIONS};
+use crate::output::Output;
 use crate::peer::{Miss, Outcome};
 use crate::reply::{REPLY_TOO_LARGE, Reply};
 
@@ -52,8 +53,7 @@ pub(crate) struct WaitingOperation {
 /// Buffers a connection's replies, so that they are sent in request order.
 #[derive(Debug, Default)]
 pub(crate) struct ReplyQueue {
-    /// The encoded replies that have not been written to the socket yet.
-    pub(crate) output: Buffer,
+    pub(crate) output: Output,
     entries: VecDeque<Entry>,
     /// The memory that `entries` uses.
     bytes: usize,
@@ -128,7 +128,7 @@ impl ReplyQueue {
     /// input (and at least [`WINDOW_BYTES`]). The two buffers together then use up to about twice
     /// as much memory as buffering only the requests or only the replies, whichever is smaller.
     pub(crate) fn is_output_full(&self, input_len: usize) -> bool {
-        self.output.len() >= WINDOW_BYTES.max(input_len)
+        self.output.remaining() >= WINDOW_BYTES.max(input_len)
     }
 
     pub(crate) fn has_waiting(&self, slot: u16) -> bool {
@@ -210,6 +210,11 @@ impl ReplyQueue {
     fn emit(&mut self, entry: Entry) {
         match entry {
             Entry::Ready(reply) if self.merged.is_some() => self.merge(reply),
+            Entry::Ready(Reply::Bulk(value)) => {
+                self.replies().start_bulk(value.len());
+                self.output.push(value);
+                self.replies().end_bulk();
+            }
             Entry::Ready(reply) => reply.write(&mut self.replies()),
             // A skipped read of a command that has already failed: see `is_blocked_by`.
             Entry::Waiting(_) => {}
@@ -291,13 +296,13 @@ mod tests {
         ]);
         queue.record(2, Outcome::Done(Reply::Null));
         queue.flush();
-        assert_eq!(*queue.output, *b"+OK\r\n");
+        assert_eq!(queue.output.to_vec(), *b"+OK\r\n");
         assert!(queue.has_waiting(1) && !queue.has_waiting(2));
 
         queue.record(0, Outcome::Done(Reply::Null));
         queue.flush();
-        assert_eq!(*queue.output, *b"+OK\r\n$-1\r\n_\r\n");
-        assert_eq!(queue.memory(), queue.output.len());
+        assert_eq!(queue.output.to_vec(), *b"+OK\r\n$-1\r\n_\r\n");
+        assert_eq!(queue.memory(), queue.output.remaining());
     }
 
     #[test]
@@ -329,7 +334,7 @@ mod tests {
                 queue.push(Entry::Ready(reply));
             }
             queue.push(Entry::EndMerge);
-            let output = String::from_utf8_lossy(&queue.output);
+            let output = String::from_utf8(queue.output.to_vec()).unwrap();
             assert_eq!(output.trim().replace("\r\n", " "), expected);
         }
     }
@@ -349,7 +354,7 @@ mod tests {
         ]);
         queue.flush();
         let expected = format!("-{REPLY_TOO_LARGE}\r\n*0\r\n");
-        assert_eq!(*queue.output, *expected.as_bytes());
+        assert_eq!(queue.output.to_vec(), *expected.as_bytes());
         assert_eq!(queue.memory(), expected.len());
     }
 
