@@ -202,9 +202,13 @@ impl ConnectionBudget {
 
     /// Runs requests concurrently. The requests are started in order, and their results are
     /// returned in the same order.
-    pub(crate) async fn requests<F: Future>(self: &Arc<Self>, requests: Vec<F>) -> Vec<F::Output> {
+    pub(crate) async fn requests<F: Future>(
+        self: &Arc<Self>,
+        requests: impl IntoIterator<Item = F>,
+    ) -> Vec<F::Output> {
+        let requests = requests.into_iter();
         let mut running = FuturesOrdered::new();
-        let mut done = Vec::with_capacity(requests.len());
+        let mut done = Vec::with_capacity(requests.size_hint().0);
         for request in requests {
             self.step().await;
             running.push_back(self.request(request));

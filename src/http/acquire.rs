@@ -12,7 +12,7 @@ use super::error::ApiError;
 use super::error_sets;
 use super::extract::{Json, Path, Prefer, RequestKey};
 use super::sessions::new_session;
-use super::success::{FENCE, Success};
+use super::success::Success;
 use super::unique_key::GuessableKey;
 use crate::access::Caller;
 use crate::service::{AcquireOutcome, IdempotencyKey, new_session_id, outcome};
@@ -141,7 +141,7 @@ pub(super) async fn acquire(
                 opened,
                 replayed: response.replayed,
             };
-            Success::json(response.revision, &granted).header(FENCE, grant.fence.number())
+            Success::json(response.revision, &granted).fence(grant.fence)
         }
         AcquireOutcome::Queued(wait) => {
             let queued = wire::Queued {

@@ -3,7 +3,6 @@
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use axum::extract::FromRef;
 use axum::http::header::{CACHE_CONTROL, CONNECTION};
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
@@ -15,7 +14,7 @@ use tokio::sync::watch;
 
 use super::error::ApiError;
 use super::metrics::Metrics;
-use super::success::REVISION;
+use super::success::Success;
 use super::timeouts::Timeouts;
 use crate::access::Access;
 use crate::service::{Role, Service};
@@ -25,12 +24,7 @@ const CLUSTER: HeaderName = HeaderName::from_static(header::CLUSTER);
 
 /// The HTTP API of a node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Api {
-    pub(super) state: Arc<ApiState>,
-    /// Whether this handle serves the requests inside a batch, which must not block while waiting
-    /// for a lock.
-    pub(super) in_batch: bool,
-}
+pub struct Api(Arc<ApiState>);
 
 /// The state that all requests share.
 #[derive(Debug)]
@@ -48,7 +42,7 @@ impl Deref for Api {
     type Target = ApiState;
 
     fn deref(&self) -> &ApiState {
-        &self.state
+        &self.0
     }
 }
 
@@ -73,10 +67,7 @@ impl Api {
             leader: RwLock::default(),
             cluster: OnceLock::new(),
         };
-        Self {
-            state: Arc::new(state),
-            in_batch: false,
-        }
+        Self(Arc::new(state))
     }
 
     /// Lets another component of the node register its metrics, so that `/metrics` includes them.
@@ -84,14 +75,22 @@ impl Api {
         self.metrics.register(add);
     }
 
-    /// Finalizes a response: renders the body if the response carries an [`ApiError`], and adds the
-    /// common headers.
-    pub(super) fn respond(&self, mut response: Response) -> Response {
-        if let Some(error) = response.extensions_mut().remove::<ApiError>() {
+    /// Converts an error into its response, and counts it.
+    pub(super) fn finish(&self, result: Result<Success, ApiError>) -> Success {
+        let mut response = result.unwrap_or_else(|error| {
             let (code, problem) = error.respond(&self.service);
             self.metrics.count_error(code.as_str());
-            response = problem;
-        }
+            problem
+        });
+        response
+            .revision
+            .get_or_insert_with(|| self.service.revision());
+        response
+    }
+
+    /// Builds the HTTP response, with the headers that are common to all responses.
+    pub(super) fn respond(&self, response: Success) -> Response {
+        let mut response = response.into_response();
 
         // Close the connection if this node has failed the request or cannot reach a quorum. Behind
         // a load balancer, a client can reach another node only by reconnecting. The status alone
@@ -103,9 +102,6 @@ impl Api {
         }
         // Without this header, a proxy may cache a response, and call a stale token current.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        headers
-            .entry(REVISION)
-            .or_insert_with(|| HeaderValue::from(self.service.revision()));
         if let Some(leader) = self.leader() {
             headers.insert(LEADER, leader);
         }
@@ -147,12 +143,5 @@ impl Api {
             api: Some(api.clone()),
         };
         Some(api)
-    }
-}
-
-/// Lets a handler that needs only the service extract `State<Service>`.
-impl FromRef<Api> for Service {
-    fn from_ref(api: &Api) -> Self {
-        api.service.clone()
     }
 }

@@ -8,38 +8,28 @@
 //! - At level DEBUG, requests that require the `lock` permission.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::net::IpAddr;
 
-use axum::extract::Request;
 use axum::http::StatusCode;
-use prometheus_client::metrics::histogram::Histogram;
 
 use super::api::Api;
+use super::call::Call;
 use super::error::truncate;
 use super::operation::Operation;
-use super::peer::Peer;
 use crate::access::Tenant;
 use crate::config::Permission;
-
-/// The state that the router keeps for each API operation.
-pub(super) struct Endpoint {
-    pub(super) api: Api,
-    pub(super) operation: Operation,
-    /// Whether the operation defines any query parameters.
-    pub(super) has_query: bool,
-    pub(super) latency: Histogram,
-}
 
 /// A guard that writes a request to the audit log when it is dropped, if the request qualifies.
 ///
 /// Logging on drop ensures that a request is recorded even if the client disconnects before the
 /// response. The request's command may still take effect in that case.
-pub(super) struct AuditRecord {
-    endpoint: Arc<Endpoint>,
+pub(super) struct AuditRecord<'a> {
+    api: &'a Api,
+    operation: &'a Operation,
     /// A copy of the request path. Retaining the original would prevent hyper from reusing the
     /// connection's read buffer.
     path: String,
-    pub(super) peer: Option<Arc<Peer>>,
+    address: IpAddr,
     /// The required permission.
     pub(super) permission: Option<Permission>,
     /// `None` if the client was not authenticated.
@@ -48,15 +38,16 @@ pub(super) struct AuditRecord {
     status: Option<StatusCode>,
 }
 
-impl AuditRecord {
-    pub(super) fn new(endpoint: Arc<Endpoint>, request: &Request) -> Self {
+impl<'a> AuditRecord<'a> {
+    pub(super) fn new(api: &'a Api, operation: &'a Operation, call: &Call) -> Self {
         Self {
-            path: request.uri().path().to_owned(),
-            peer: request.extensions().get().cloned(),
-            permission: endpoint.operation.permission,
+            api,
+            operation,
+            path: call.uri.path().to_owned(),
+            address: call.client.peer.address,
+            permission: operation.permission,
             tenant: None,
             status: None,
-            endpoint,
         }
     }
 
@@ -79,25 +70,25 @@ fn redact_session_id(path: &str) -> Cow<'_, str> {
     }
 }
 
-impl Drop for AuditRecord {
+impl Drop for AuditRecord<'_> {
     fn drop(&mut self) {
-        let path = redact_session_id(&self.path);
+        // The fields of an event are evaluated only if the event is logged.
+        let path = || redact_session_id(&self.path);
         // A variable that is passed to `tracing` without a field name is logged under its own name.
-        let call = &*self.endpoint.operation.name;
-        let path = &*path;
+        let call = &*self.operation.name;
         let token_name = self
             .tenant
             .as_ref()
             .and_then(Tenant::name)
             .unwrap_or_default();
-        let address = self.peer.as_ref().map(|peer| peer.address);
-        let address = address.as_ref().map(tracing::field::display);
+        let address = tracing::field::display(self.address);
         let status = self.status.map(|status| status.as_u16());
 
         if matches!(status, Some(401 | 403)) {
-            let log_limiter = &self.endpoint.api.access.denied;
+            let log_limiter = &self.api.access.denied;
             // Truncate the path, so that an attacker cannot fill the disk by sending long paths.
-            let path = truncate(path);
+            let path = path();
+            let path = truncate(&path);
             // These lines are rate limited. `count` records this denial, and returns `None` if the
             // line must be suppressed. Otherwise, it returns the number of lines that were
             // suppressed since the previous line, and resets that number.
@@ -111,13 +102,13 @@ impl Drop for AuditRecord {
         } else if self.permission == Some(Permission::Operate) {
             tracing::info!(
                 target: "audit",
-                call, path, token = token_name, address, status,
+                call, path = &*path(), token = token_name, address, status,
                 "operated"
             );
         } else if self.permission == Some(Permission::Lock) {
             tracing::debug!(
                 target: "audit",
-                call, path, token = token_name, address, status,
+                call, path = &*path(), token = token_name, address, status,
                 "changed"
             );
         }

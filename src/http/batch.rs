@@ -9,43 +9,50 @@
 //! acquire request that has to wait responds immediately with status 202 and keeps its position in
 //! the queue. Listings and event streams are not allowed in a batch.
 
+use std::collections::BTreeMap;
+use std::io::Write;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use axum::body::{Body, HttpBody as _};
-use axum::extract::Request;
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
-use axum::http::response::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
-use axum::response::Response;
-use axum::{Extension, Router};
-use bytes::Bytes;
-use http_body_util::BodyExt;
-use lockring_client::wire::{self, ErrorCode, Problem, header, route};
+use axum::http::{Method, StatusCode, Uri};
+use lockring_client::wire::{self, ErrorCode, Problem, route};
 use lockring_core::limits;
-use serde_json::value::RawValue;
-use tower::Service;
 
-use super::error::{ApiError, internal};
+use super::call::{Call, Client, FromCall, Input};
+use super::endpoint::Resource;
+use super::error::{ApiError, truncate};
 use super::error_sets;
 use super::extract::Json;
-use super::peer::Peer;
-use super::success::{JSON, REVISION, Success, to_json};
+use super::success::{JSON, Success, to_json};
 use crate::access::Lane;
 
 /// The size above which a response counts toward [`LARGE_TOTAL_BYTES_MAX`]. The responses to most
 /// writes are much smaller.
-const LARGE_RESPONSE_BYTES: u64 = 64 * 1024;
+const LARGE_RESPONSE_BYTES: usize = 64 * 1024;
 /// The maximum total size of the large responses in a batch.
-const LARGE_TOTAL_BYTES_MAX: u64 = 16 * 1024 * 1024;
+const LARGE_TOTAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The estimated memory overhead of one request in a batch, and later of its response, excluding
 /// the path and the body.
 const OVERHEAD_BYTES: usize = 2048;
 
-/// The total response size above which a batch is serialized on a blocking thread, because
-/// serializing would occupy a worker thread for longer than one [step](crate::step).
+/// The total response size above which the responses are combined on a blocking thread, because
+/// copying them would occupy a worker thread for longer than one [step](crate::step).
 const INLINE_RENDER_BYTES_MAX: usize = 512 * 1024;
+
+/// The endpoints that a batch can call, by their paths.
+#[derive(Clone, Default)]
+pub(super) struct Batchable(Arc<matchit::Router<Resource>>);
+
+/// The response to one entry.
+struct EntryResponse {
+    status: StatusCode,
+    revision: u64,
+    json: Vec<u8>,
+}
+
+/// Rejects a batch that has an idempotency key of its own, which would have no effect.
+pub(super) struct NoKey;
 
 /// Send a batch of requests
 ///
@@ -74,17 +81,11 @@ const INLINE_RENDER_BYTES_MAX: usize = 512 * 1024;
     ),
 )]
 pub(super) async fn batch(
-    Extension(router): Extension<Router>,
-    Extension(peer): Extension<Arc<Peer>>,
-    headers: HeaderMap,
+    batchable: Batchable,
+    client: Client,
+    _: NoKey,
     Json(body): Json<wire::Batch>,
 ) -> Result<Success, ApiError> {
-    if let Some(key) = headers.get(header::IDEMPOTENCY_KEY) {
-        let key = String::from_utf8_lossy(key.as_bytes());
-        let bound = "omitted for a batch (give each entry its own `idempotency_key`)";
-        return Err(ApiError::invalid("Idempotency-Key", key, bound));
-    }
-
     let max = limits::REQUESTS_PER_BATCH_MAX;
     let count = body.requests.len();
     if !(1..=max).contains(&count) {
@@ -93,85 +94,107 @@ pub(super) async fn batch(
         return Err(ApiError::invalid("requests", value, bound));
     }
 
-    let client = BatchClient {
-        authorization: headers.get(AUTHORIZATION),
-        peer: &peer,
-    };
-    let budget = &peer.admitted.budget;
-    let large_bytes = &AtomicU64::new(0);
-    let mut requests = Vec::with_capacity(count);
-    for (at, request) in body.requests.into_iter().enumerate() {
-        let length = request.body.as_ref().map_or(0, |body| body.get().len());
-        let mut charge = budget.charge(OVERHEAD_BYTES + request.path.len() + length);
-        let request = client.request(at, request)?;
-        let mut router = router.clone();
-        requests.push(async move {
-            let Ok(response) = router.call(request).await;
-            let response = limit_size(response, large_bytes);
-            charge.set(OVERHEAD_BYTES + response.body().size_hint().lower() as usize);
-            let (parts, body) = response.into_parts();
-            let body = body.collect().await.unwrap_or_default().to_bytes();
-            ((parts, body), charge)
-        });
+    let batchable = &batchable;
+    let budget = &client.peer.admitted.budget;
+    let large_bytes = &AtomicUsize::new(0);
+    let mut calls = Vec::with_capacity(count);
+    for (at, entry) in body.requests.into_iter().enumerate() {
+        let length = entry.body.as_ref().map_or(0, |body| body.get().len());
+        let charge = budget.charge(OVERHEAD_BYTES + entry.path.len() + length);
+        calls.push((call_of(&client, at, entry)?, charge));
     }
+    let calls = calls.into_iter().map(|(call, mut charge)| async move {
+        let response = limit_size(batchable.serve(call).await, large_bytes);
+        charge.set(OVERHEAD_BYTES + response.json.len());
+        (response, charge)
+    });
 
     // Keep the charges until the batch response has been rendered.
-    let (responses, _charges): (Vec<_>, Vec<_>) =
-        budget.requests(requests).await.into_iter().unzip();
-    let bytes: usize = responses.iter().map(|(_, body)| body.len()).sum();
+    let (responses, _charges): (Vec<_>, Vec<_>) = budget.requests(calls).await.into_iter().unzip();
+    let bytes = responses.iter().map(|response| response.json.len()).sum();
+    let render = move || render(&responses, bytes);
     if bytes > INLINE_RENDER_BYTES_MAX {
-        budget.compute(Lane::Reads, move || render(responses)).await
-    } else {
-        render(responses)
+        return Ok(budget.compute(Lane::Reads, render).await);
+    }
+    Ok(render())
+}
+
+impl FromCall for NoKey {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let Some(key) = call.idempotency_key().map(String::from_utf8_lossy) else {
+            return Ok(Self);
+        };
+        let bound = "omitted for a batch (give each entry its own `idempotency_key`)";
+        Err(ApiError::invalid("Idempotency-Key", key, bound))
     }
 }
 
-/// The client that has sent the batch.
-struct BatchClient<'a> {
-    authorization: Option<&'a HeaderValue>,
-    peer: &'a Arc<Peer>,
+impl Batchable {
+    pub(super) fn new(resources: BTreeMap<String, Resource>) -> Self {
+        let mut router = matchit::Router::new();
+        for (path, resource) in resources {
+            router.insert(path, resource).expect("the paths differ");
+        }
+        Self(Arc::new(router))
+    }
+
+    async fn serve(&self, call: Call) -> EntryResponse {
+        let has_body = call.method != Method::HEAD;
+        let path = call.uri.path();
+        let response = match self.0.at(path).map(|found| found.value) {
+            Ok(resource) => resource.serve(call).await,
+            Err(_) => {
+                let detail = format!("{} is not available in a batch", truncate(path));
+                let error = ApiError::new(ErrorCode::NotFound, detail);
+                call.client.api.finish(Err(error))
+            }
+        };
+        EntryResponse {
+            status: response.status,
+            revision: response.revision.unwrap_or_default(),
+            json: response
+                .into_json()
+                .filter(|_| has_body)
+                .unwrap_or_else(|| b"null".to_vec()),
+        }
+    }
 }
 
-impl BatchClient<'_> {
-    /// Converts the batch entry at index `at` into an HTTP request, as if the client had sent that
-    /// request separately.
-    fn request(&self, at: usize, entry: wire::BatchRequest) -> Result<Request, ApiError> {
-        let invalid = |field, value: &dyn std::fmt::Display, bound| {
-            ApiError::invalid(&format!("requests[{at}].{field}"), value, bound)
-        };
+/// Converts the entry at index `at` into a call of the client that has sent the batch.
+fn call_of(client: &Client, at: usize, entry: wire::BatchRequest) -> Result<Call, ApiError> {
+    let invalid = |field, value: &str, bound| {
+        ApiError::invalid(&format!("requests[{at}].{field}"), value, bound)
+    };
 
-        let mut request = Request::new(Body::empty());
-        *request.method_mut() = match &entry.method {
-            None => Method::POST,
-            Some(method) => method
-                .parse()
-                .map_err(|_| invalid("method", method, "an HTTP method"))?,
-        };
-        *request.uri_mut() = entry
-            .path
+    let method = match &entry.method {
+        None => Method::POST,
+        Some(method) => method
             .parse()
-            .map_err(|_| invalid("path", &entry.path, "a path and query"))?;
-
-        let headers = request.headers_mut();
-        if let Some(key) = entry.idempotency_key {
-            let value = HeaderValue::try_from(&key)
-                .map_err(|_| invalid("idempotency_key", &key, "visible ASCII"))?;
-            headers.insert(header::IDEMPOTENCY_KEY, value);
-        }
-        if let Some(seen) = entry.seen {
-            headers.insert(header::SEEN, seen.into());
-        }
-        if let Some(authorization) = self.authorization {
-            headers.insert(AUTHORIZATION, authorization.clone());
-        }
-        if let Some(body) = entry.body {
-            headers.insert(CONTENT_TYPE, JSON);
-            *request.body_mut() = String::from(Box::<str>::from(body)).into();
-        }
-
-        request.extensions_mut().insert(Arc::clone(self.peer));
-        Ok(request)
+            .map_err(|_| invalid("method", method, "an HTTP method"))?,
+    };
+    let uri: Uri = entry
+        .path
+        .parse()
+        .map_err(|_| invalid("path", &entry.path, "a path and query"))?;
+    if let Some(key) = &entry.idempotency_key
+        && key.bytes().any(|byte| byte.is_ascii_control())
+    {
+        return Err(invalid("idempotency_key", key, "visible ASCII"));
     }
+
+    let body = entry
+        .body
+        .map(|body| Box::<str>::from(body).into_boxed_bytes());
+    Ok(Call {
+        client: client.clone(),
+        method,
+        uri,
+        input: Input::Entry {
+            idempotency_key: entry.idempotency_key,
+            seen: entry.seen,
+            body: body.unwrap_or_default().into(),
+        },
+    })
 }
 
 /// Replaces a large response with an error if the batch's large responses exceed
@@ -179,8 +202,8 @@ impl BatchClient<'_> {
 ///
 /// Small responses are never replaced, because a client without an idempotency key could not
 /// retrieve the result of its write again.
-fn limit_size(mut response: Response, large_bytes: &AtomicU64) -> Response {
-    let bytes = response.body().size_hint().lower();
+fn limit_size(mut response: EntryResponse, large_bytes: &AtomicUsize) -> EntryResponse {
+    let bytes = response.json.len();
     if bytes <= LARGE_RESPONSE_BYTES {
         return response;
     }
@@ -188,41 +211,35 @@ fn limit_size(mut response: Response, large_bytes: &AtomicU64) -> Response {
     if total > LARGE_TOTAL_BYTES_MAX {
         let detail =
             "the batch's responses are too large in total; retry this request outside the batch";
-        let problem = Problem::new(ErrorCode::Indeterminate, detail);
-        *response.status_mut() = StatusCode::GATEWAY_TIMEOUT;
-        *response.body_mut() = to_json(&problem).into();
+        response.status = StatusCode::GATEWAY_TIMEOUT;
+        response.json = to_json(&Problem::new(ErrorCode::Indeterminate, detail));
     }
     response
 }
 
-/// Combines the responses into the batch response, whose revision is the highest of their
-/// revisions.
-fn render(responses: Vec<(Parts, Bytes)>) -> Result<Success, ApiError> {
-    let responses = responses
-        .into_iter()
-        .map(|(parts, body)| to_batch_response(&parts, body))
-        .collect::<Result<Vec<_>, _>>()?;
-    let revision = responses.iter().map(|response| response.revision).max();
-    let responses = wire::BatchResponses { responses };
-    Ok(Success::json(revision.unwrap_or_default(), &responses))
-}
+/// Combines the responses, whose bodies have `bytes` in total, into a [`wire::BatchResponses`].
+/// Its revision is the highest of their revisions.
+///
+/// The bodies are copied as they are. `serde_json` would parse each of them to check it.
+fn render(responses: &[EntryResponse], bytes: usize) -> Success {
+    /// The most that a response adds to its body.
+    const FRAME_BYTES: usize = 64;
+    let mut json = Vec::with_capacity(bytes + FRAME_BYTES * (responses.len() + 1));
+    json.extend_from_slice(br#"{"responses":["#);
+    for (nth, response) in responses.iter().enumerate() {
+        let comma = if nth == 0 { "" } else { "," };
+        let status = response.status.as_str();
+        let revision = response.revision;
+        write!(
+            json,
+            r#"{comma}{{"status":{status},"revision":{revision},"body":"#
+        )
+        .expect("writing to a Vec does not fail");
+        json.extend_from_slice(&response.json);
+        json.push(b'}');
+    }
+    json.extend_from_slice(b"]}");
 
-/// Converts the HTTP response to one request into an entry of the batch response.
-fn to_batch_response(parts: &Parts, body: Bytes) -> Result<wire::BatchResponse, ApiError> {
-    let revision = parts
-        .headers
-        .get(REVISION)
-        .and_then(|revision| revision.to_str().ok()?.parse().ok());
-    let body = if body.is_empty() {
-        // Some responses have no body, such as the response to `OPTIONS`.
-        Some("null".to_owned())
-    } else {
-        String::from_utf8(body.into()).ok()
-    };
-    let body = body.and_then(|body| RawValue::from_string(body).ok());
-    Ok(wire::BatchResponse {
-        status: parts.status.as_u16(),
-        revision: revision.unwrap_or_default(),
-        body: body.ok_or_else(|| internal("a response in a batch is not JSON"))?,
-    })
+    let revision = responses.iter().map(|response| response.revision).max();
+    Success::encoded(JSON, json).revision(revision.unwrap_or_default())
 }

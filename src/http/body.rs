@@ -22,7 +22,7 @@ pub(super) const LARGE_BYTES: usize = 32 * 1024;
 /// Reads a request body, and fails if that takes longer than `read_timeout`. The body's memory
 /// counts toward the connection's budget until the returned [`Charge`] is dropped.
 pub(super) async fn read(
-    mut body: Body,
+    body: &mut Body,
     budget: &Arc<ConnectionBudget>,
     read_timeout: Duration,
 ) -> Result<(Vec<u8>, Charge), ApiError> {

@@ -14,12 +14,12 @@
 
 use std::net::IpAddr;
 
-use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderName, ORIGIN};
 use axum::http::{HeaderMap, Method};
 use lockring_client::wire::{ErrorCode, route};
 
 use super::api::Api;
+use super::call::Call;
 use super::error::ApiError;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -33,9 +33,13 @@ const FORM_CONTENT_TYPES: [&str; 3] = [
 
 /// Rejects a request that may have been triggered by a web page from another site. `route` is the
 /// path template that the request matched.
-pub(super) fn check(request: &Request, route: &str, api: &Api) -> Result<(), ApiError> {
-    let headers = request.headers();
-    let host = header_text(headers, &HOST).or(request.uri().authority().map(|host| host.as_str()));
+pub(super) fn check(call: &Call, route: &str) -> Result<(), ApiError> {
+    // A batch is checked as a whole.
+    let Some(headers) = call.headers() else {
+        return Ok(());
+    };
+    let api = &call.client.api;
+    let host = header_text(headers, &HOST).or(call.uri.authority().map(|host| host.as_str()));
     if let Some(host) = host
         && api.access.tokens().is_empty()
         && !is_trusted_host(host, api)
@@ -47,7 +51,7 @@ pub(super) fn check(request: &Request, route: &str, api: &Api) -> Result<(), Api
         return Err(ApiError::new(ErrorCode::Forbidden, why));
     }
 
-    if [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
+    if [Method::GET, Method::HEAD, Method::OPTIONS].contains(&call.method) {
         return Ok(());
     }
     let is_cross_origin = match (
@@ -68,7 +72,7 @@ pub(super) fn check(request: &Request, route: &str, api: &Api) -> Result<(), Api
     // content type even without a body, so the check is skipped in two cases that a malicious page
     // cannot forge. One is a method other than POST, because a form can send a body only with POST.
     // The other is a renewal, because its path contains the secret session ID.
-    if request.method() != Method::POST || route == route::SESSION_RENEW {
+    if call.method != Method::POST || route == route::SESSION_RENEW {
         return Ok(());
     }
     let media_type = header_text(headers, &CONTENT_TYPE).and_then(|types| types.split(';').next());

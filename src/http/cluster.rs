@@ -1,11 +1,9 @@
 //! Handlers for the cluster status and for cluster administration.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderValue;
@@ -14,12 +12,12 @@ use futures_util::{StreamExt, stream};
 use lockring_client::wire::{self, route};
 use lockring_core::NodeId;
 
+use super::call::Client;
 use super::check::within;
 use super::error::ApiError;
 use super::error_sets;
 use super::extract::{Json, NoFields, Path, RequestKey};
-use super::peer::Peer;
-use super::success::{REVISION, Success};
+use super::success::Success;
 use crate::access::{Caller, Lane};
 use crate::config::is_host_and_port;
 use crate::latency::LatencySummary;
@@ -190,19 +188,16 @@ pub(super) async fn get_digest(caller: Caller) -> Success {
         error_sets::ReadErrors
     ),
 )]
-pub(super) async fn get_backup(
-    State(service): State<Service>,
-    Extension(peer): Extension<Arc<Peer>>,
-) -> Result<Success, ApiError> {
-    let mut backup = service.backup().await?;
-    peer.receives_backup.store(true, Ordering::Relaxed);
+pub(super) async fn get_backup(client: Client) -> Result<Success, ApiError> {
+    let mut backup = client.api.service.backup().await?;
+    client.peer.receives_backup.store(true, Ordering::Relaxed);
     let chunks = stream::poll_fn(move |context| backup.chunks.poll_recv(context));
     let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
     let content_type = HeaderValue::from_static("application/octet-stream");
     Ok(Success::new(content_type, body)
         .header(CONTENT_LENGTH, backup.length)
         .text_header(CONNECTION, "close")
-        .header(REVISION, backup.revision))
+        .revision(backup.revision))
 }
 
 fn latency(summary: LatencySummary) -> wire::Latency {

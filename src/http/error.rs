@@ -8,11 +8,10 @@ use std::fmt::Display;
 
 use axum::http::header::{CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
-use axum::response::{IntoResponse, Response};
 use lockring_client::wire::{self, ErrorCode, Problem};
 use lockring_core::{ClusterTime, Fence, Holder, LockName, Refusal, RingRefusal, limits};
 
-use super::success::{PROBLEM, REVISION, Success, to_json};
+use super::success::{PROBLEM, Success, to_json};
 use super::views::holder;
 use crate::access::{AccessError, bearer_token};
 use crate::config::Permission;
@@ -26,11 +25,6 @@ const RETRY_AFTER_MS: u64 = 1000;
 const VALUE_BYTES_MAX: usize = 200;
 
 /// The reason why a request failed.
-///
-/// Some error responses include the leader's address or a remaining time, which must be read from
-/// the service. `into_response` has no access to the service, so it returns a placeholder response
-/// that carries the error as an extension. `Api::respond` then replaces the placeholder with the
-/// result of [`ApiError::respond`].
 #[derive(Clone, Debug)]
 pub(crate) enum ApiError {
     /// The service returned an error.
@@ -46,14 +40,6 @@ pub(crate) struct ErrorResponse {
     /// The revision of the command that was rejected.
     revision: Option<u64>,
     header: Option<(HeaderName, String)>,
-}
-
-impl IntoResponse for ApiError {
-    fn into_response(self) -> Response {
-        let mut response = StatusCode::INTERNAL_SERVER_ERROR.into_response();
-        response.extensions_mut().insert(self);
-        response
-    }
 }
 
 impl From<ServiceError> for ApiError {
@@ -107,21 +93,19 @@ impl ApiError {
     }
 
     /// Converts the error into an HTTP response. Also returns the error code, for the metrics.
-    pub(super) fn respond(self, service: &Service) -> (ErrorCode, Response) {
+    pub(super) fn respond(self, service: &Service) -> (ErrorCode, Success) {
         let error = match self {
             Self::Service(error) => from_service_error(error, service),
             Self::Rejected(error) => *error,
         };
         let status =
             StatusCode::from_u16(error.problem.status).expect("error codes have valid statuses");
-        let mut response = Success::new(PROBLEM, to_json(&error.problem)).status(status);
+        let mut response = Success::encoded(PROBLEM, to_json(&error.problem)).status(status);
         if let Some((name, value)) = error.header {
             response = response.text_header(name, &value);
         }
-        if let Some(revision) = error.revision {
-            response = response.header(REVISION, revision);
-        }
-        (error.problem.code, response.into_response())
+        response.revision = error.revision;
+        (error.problem.code, response)
     }
 }
 

@@ -28,7 +28,7 @@ use super::error::ApiError;
 use super::error_sets;
 use super::event_views::{owner_view, public_view};
 use super::extract::{LastEventId, Path, Query, freshness, page_size};
-use super::success::{REVISION, Success};
+use super::success::Success;
 use crate::access::{self, Caller, Lane, Tenant};
 use crate::config::{Pattern, Permission};
 use crate::service::{Cursor, EventId, Filter, HistoryQuery, Notice, Subject};
@@ -269,7 +269,7 @@ pub(super) fn event_stream(
     let events = stream::once(ready(RETRY)).chain(events);
     let body = Body::from_stream(events.map(Ok::<_, Infallible>));
     Success::new(EVENT_STREAM, body)
-        .header(REVISION, revision)
+        .revision(revision)
         // Disable nginx's response buffering, which would hold back events until the buffer is
         // full.
         .header(

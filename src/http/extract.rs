@@ -1,4 +1,4 @@
-//! The axum extractors that parse the parts of a request into core types.
+//! The extractors that parse the parts of a call into core types.
 //!
 //! Unknown and duplicate fields and parameters are rejected with an error that identifies them.
 //! Ignoring them would hide mistakes: with a misspelled `wait_ms`, for example, the request would
@@ -12,9 +12,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{FromRequest, FromRequestParts, Request};
-use axum::http::{HeaderMap, Uri, header, request::Parts};
-use lockring_client::wire::header::{IDEMPOTENCY_KEY, LAST_EVENT_ID, PREFER, RESPOND_ASYNC, SEEN};
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, Uri, header};
+use lockring_client::wire::header::{LAST_EVENT_ID, PREFER, RESPOND_ASYNC, SEEN};
 use lockring_client::wire::{Consistency, ErrorCode, route};
 use lockring_core::{
     Invalid, LockName, MemberName, NodeId, RequestId, RingName, SessionId, limits,
@@ -24,32 +24,46 @@ use serde_json::value::to_raw_value;
 
 use super::api::Api;
 use super::body::{LARGE_BYTES, parse, read};
+use super::call::{Call, Client, FromCall, Input};
 use super::check::{identifier, integer};
 use super::error::ApiError;
 use super::fields::{Fields, Name, Source};
-use super::peer::Peer;
-use crate::access::{Caller, ConnectionBudget, Lane};
-use crate::service::{self, Freshness, IdempotencyKey, Polling};
+use crate::access::{Caller, Lane};
+use crate::service::{self, Freshness, IdempotencyKey, Polling, Service};
 
-impl FromRequestParts<Api> for Caller {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
+impl FromCall for Caller {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let Client { api, peer, tenant } = &call.client;
         Ok(Self {
             service: api.service.clone(),
-            tenant: parts
-                .extensions
-                .get()
-                .cloned()
-                .expect("the router adds it to each request"),
-            budget: Arc::clone(budget_of(parts)),
+            tenant: tenant.clone().expect("the operation needs a permission"),
+            budget: Arc::clone(&peer.admitted.budget),
         })
     }
 }
 
-fn budget_of(parts: &Parts) -> &Arc<ConnectionBudget> {
-    let peer: &Arc<Peer> = parts.extensions.get().expect("each request has one");
-    &peer.admitted.budget
+impl FromCall for Client {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        Ok(call.client.clone())
+    }
+}
+
+impl FromCall for State<Api> {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        Ok(Self(call.client.api.clone()))
+    }
+}
+
+impl FromCall for State<Service> {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        Ok(Self(call.client.api.service.clone()))
+    }
+}
+
+impl FromCall for HeaderMap {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        Ok(call.headers().cloned().unwrap_or_default())
+    }
 }
 
 /// Extracts a path parameter.
@@ -85,13 +99,19 @@ pub(super) enum SessionRef {
 
 impl SessionRef {
     pub(super) fn parse(text: &str) -> Result<Self, Invalid> {
-        let is_lower_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-        match u32::from_str_radix(text, 16) {
-            Ok(prefix) if text.len() == 8 && text.bytes().all(is_lower_hex) => {
-                Ok(Self::Prefix(prefix))
-            }
-            _ => SessionId::parse(text).map(Self::Id),
+        match Self::prefix(text) {
+            Some(prefix) => Ok(Self::Prefix(prefix)),
+            None => SessionId::parse(text).map(Self::Id),
         }
+    }
+
+    /// Parses the public prefix of an ID.
+    pub(super) fn prefix(text: &str) -> Option<u32> {
+        let is_lower_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+        if text.len() != 8 || !text.bytes().all(is_lower_hex) {
+            return None;
+        }
+        u32::from_str_radix(text, 16).ok()
     }
 }
 
@@ -99,11 +119,9 @@ impl SessionRef {
 /// name and the position of its segment in the path.
 macro_rules! in_path {
     ($($type:ty: $name:literal at $at:literal,)+) => {$(
-        impl FromRequestParts<Api> for Path<$type> {
-            type Rejection = ApiError;
-
-            async fn from_request_parts(parts: &mut Parts, _: &Api) -> Result<Self, ApiError> {
-                identifier($name, &segment(&parts.uri, $name, $at)?, <$type>::parse).map(Self)
+        impl FromCall for Path<$type> {
+            async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+                identifier($name, &segment(&call.uri, $name, $at)?, <$type>::parse).map(Self)
             }
         }
     )+};
@@ -117,86 +135,82 @@ in_path! {
     MemberName: "member" at 5,
 }
 
-impl FromRequestParts<Api> for Path<NodeId> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &Api) -> Result<Self, ApiError> {
-        let id = segment(&parts.uri, "id", 4)?;
+impl FromCall for Path<NodeId> {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let id = segment(&call.uri, "id", 4)?;
         integer("id", &id, 1..=u64::from(u32::MAX)).map(Self)
     }
 }
 
-impl<T: DeserializeOwned> FromRequestParts<Api> for Query<T> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &Api) -> Result<Self, ApiError> {
-        query(&parts.uri).map(Self)
+impl<T: DeserializeOwned + Send> FromCall for Query<T> {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        query(&call.uri).map(Self)
     }
 }
 
-impl<T: DeserializeOwned + Send + 'static> FromRequest<Api> for Json<T> {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, api: &Api) -> Result<Self, ApiError> {
-        let (parts, body) = request.into_parts();
-        let budget = budget_of(&parts);
-        let (body, _charge) = read(body, budget, api.timeouts.body).await?;
-        if body.is_empty() {
-            return parse(b"{}").map(Self);
-        }
-
-        let media_type = parts
-            .headers
-            .get(header::CONTENT_TYPE)
-            .and_then(|value| value.to_str().ok())
-            .and_then(|value| value.split(';').next());
-        if !media_type.is_some_and(|json| json.trim().eq_ignore_ascii_case("application/json")) {
-            return Err(ApiError::not_json());
+impl<T: DeserializeOwned + Send + 'static> FromCall for Json<T> {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let budget = &call.client.peer.admitted.budget;
+        let (body, _charge) = match &mut call.input {
+            Input::Request { headers, body } => {
+                let (body, charge) = read(body, budget, call.client.api.timeouts.body).await?;
+                if !body.is_empty() && !has_json_type(headers) {
+                    return Err(ApiError::not_json());
+                }
+                (body, Some(charge))
+            }
+            Input::Entry { body, .. } => (std::mem::take(body), None),
+        };
+        if body.len() <= LARGE_BYTES {
+            return parse(if body.is_empty() { b"{}" } else { &body }).map(Self);
         }
 
         // Renewals use a separate lane, so that they do not wait behind other large bodies.
-        let path = parts.uri.path();
+        let path = call.uri.path();
         let lane = if path.starts_with(route::SESSIONS) && path.ends_with("/renew") {
             Lane::HighPriority
         } else {
             Lane::Bodies
         };
-        let parsed = if body.len() > LARGE_BYTES {
-            Box::pin(budget.compute(lane, move || parse(&body))).await
-        } else {
-            parse(&body)
-        };
-        parsed.map(Self)
+        let parsed = Box::pin(budget.compute(lane, move || parse(&body)));
+        parsed.await.map(Self)
     }
 }
 
-impl FromRequestParts<Api> for RequestKey {
-    type Rejection = ApiError;
+fn has_json_type(headers: &HeaderMap) -> bool {
+    let media_type = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .and_then(|value| value.split(';').next());
+    media_type.is_some_and(|json| json.trim().eq_ignore_ascii_case("application/json"))
+}
 
-    async fn from_request_parts(parts: &mut Parts, _: &Api) -> Result<Self, ApiError> {
-        let Some(key) = header_text(&parts.headers, IDEMPOTENCY_KEY) else {
+impl FromCall for RequestKey {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let Some(key) = call.idempotency_key().map(String::from_utf8_lossy) else {
             return Ok(Self(IdempotencyKey::Absent));
         };
         let id = identifier("Idempotency-Key", &key, RequestId::of_key)?;
-        let seen = header_text(&parts.headers, SEEN)
-            .map(|seen| integer("Lockring-Seen", &seen, 0..=u64::MAX))
-            .transpose()?;
+        let seen = match &call.input {
+            Input::Request { headers, .. } => headers
+                .get(SEEN)
+                .map(|seen| integer("Lockring-Seen", &header_text(seen), 0..=u64::MAX))
+                .transpose()?,
+            Input::Entry { seen, .. } => *seen,
+        };
         Ok(Self(IdempotencyKey::Client { id, seen }))
     }
 }
 
-impl FromRequestParts<Api> for Prefer {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        if api.in_batch {
+impl FromCall for Prefer {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let Some(headers) = call.headers() else {
             return Ok(Self(Polling::Short));
-        }
+        };
 
         // Each `Prefer` header is a comma-separated list of preferences, which can have parameters
         // after a semicolon (RFC 7240).
-        let preferences: Vec<_> = parts
-            .headers
+        let preferences: Vec<_> = headers
             .get_all(PREFER)
             .iter()
             .flat_map(|line| line.to_str().unwrap_or_default().split(','))
@@ -223,11 +237,10 @@ fn wait_preference(preference: &str) -> Option<Duration> {
     is_wait.then(|| Duration::from_secs(seconds))
 }
 
-impl FromRequestParts<Api> for LastEventId {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &Api) -> Result<Self, ApiError> {
-        Ok(Self(header_text(&parts.headers, LAST_EVENT_ID)))
+impl FromCall for LastEventId {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let id = call.header(LAST_EVENT_ID).map(header_text);
+        Ok(Self(id.map(Cow::into_owned)))
     }
 }
 
@@ -252,9 +265,8 @@ impl LastEventId {
     }
 }
 
-fn header_text(headers: &HeaderMap, name: &str) -> Option<String> {
-    let value = headers.get(name)?;
-    Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
+fn header_text(value: &HeaderValue) -> Cow<'_, str> {
+    String::from_utf8_lossy(value.as_bytes())
 }
 
 /// Decodes a segment of the path. `at` counts from 1: in `/v1/locks/a`, segment 3 is `a`. `field`

@@ -1,10 +1,11 @@
 //! The HTTP API, which parses requests into core types, calls the service, and builds the
 //! responses.
 //!
-//! Every request follows the same path. [`listen`] accepts the connection, and [`router`] checks
-//! the access token and calls the handler. The extractors in [`extract`] parse the request into the
-//! handler's arguments. The handler either commits one operation or reads the state. [`success`] or
-//! [`error`] converts the result into a response. [`routes`] lists all endpoints.
+//! Every request follows the same path. [`listen`] accepts the connection, and [`router`] turns the
+//! request into a [`call`], as [`batch`] does for each of its entries. [`endpoint`] checks the access
+//! token and runs the handler, whose arguments the extractors in [`extract`] parse. The handler
+//! either commits one operation or reads the state. [`success`] or [`error`] converts the result
+//! into a response. [`routes`] lists all endpoints.
 //!
 //! The submodules are declared in dependency order: each one imports only from the submodules above
 //! it.
@@ -23,10 +24,14 @@ mod body;
 mod check;
 mod peer;
 mod socket;
+mod call;
 mod extract;
 mod unique_key;
 mod error_sets;
 mod browser;
+mod operation;
+mod audit;
+mod endpoint;
 mod batch;
 mod sessions;
 mod acquire;
@@ -39,10 +44,8 @@ mod ring;
 mod cluster;
 mod probes;
 mod ui;
-mod operation;
 mod openapi;
 mod routes;
-mod audit;
 mod router;
 mod listen;
 #[cfg(any(test, fuzzing))]

@@ -1,11 +1,9 @@
 //! The metadata of API operations, from which the router and the OpenAPI document are built.
 
-use axum::routing::MethodRouter;
 use serde_json::Value;
-use utoipa::openapi::{RefOr, Schema};
-use utoipa_axum::router::UtoipaMethodRouter;
+use utoipa::openapi::{OpenApi, RefOr, Schema};
 
-use super::api::Api;
+use super::call::Handler;
 use crate::config::Permission;
 
 /// An API operation: an HTTP method and a path, with their handler and metadata.
@@ -25,7 +23,7 @@ pub(super) struct Operation {
     pub(super) description: Value,
     /// The schemas of the request and response bodies.
     pub(super) schemas: Vec<(String, RefOr<Schema>)>,
-    pub(super) handler: MethodRouter<Api>,
+    pub(super) handler: Handler,
 }
 
 /// The locks and rings for which the client needs the permission. See
@@ -57,9 +55,11 @@ impl Operation {
         permission: Option<Permission>,
         scope: Scope,
         batching: Batching,
-        (schemas, paths, handler): UtoipaMethodRouter<Api>,
+        (document, handler): (OpenApi, Handler),
     ) -> Self {
-        let (path, item) = paths
+        let components = document.components.unwrap_or_default();
+        let (path, item) = document
+            .paths
             .paths
             .into_iter()
             .next()
@@ -78,7 +78,7 @@ impl Operation {
             path,
             method: method.clone(),
             description: description.clone(),
-            schemas,
+            schemas: components.schemas.into_iter().collect(),
             handler,
         }
     }

@@ -18,7 +18,7 @@ use super::error::ApiError;
 use super::error_sets;
 use super::events::{event_stream, write_event};
 use super::extract::{Json, LastEventId, Path, Query, RequestKey, freshness};
-use super::success::{JSON, REVISION, Success, to_json};
+use super::success::{JSON, Success, to_json};
 use crate::access::{AccessScope, Caller, ConnectionBudget, Lane};
 use crate::config::Permission;
 use crate::service::{IdempotencyKey, RingWatch, Service, outcome};
@@ -82,7 +82,7 @@ pub(super) async fn get_ring(
         to_json(&to_wire(view, None, None))
     })
     .await;
-    Ok(Success::new(JSON, body).header(REVISION, response.revision))
+    Ok(Success::new(JSON, body).revision(response.revision))
 }
 
 /// Look up a key

@@ -8,8 +8,10 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use lockring_client::wire::route;
-use utoipa_axum::routes;
+use utoipa::OpenApi;
 
+use super::batch::Batchable;
+use super::call::IntoHandler;
 use super::operation::{Batching, Operation, Scope};
 use super::success::{JSON, Success};
 use super::{
@@ -21,8 +23,26 @@ use crate::config::Permission;
 static DOCUMENT: LazyLock<Bytes> =
     LazyLock::new(|| openapi::describe(operations()).to_string().into());
 
-/// Returns all API operations.
+/// Returns an OpenAPI document that describes only this function, and its handler.
+macro_rules! routes {
+    ($($function:ident)::+) => { routes!($($function)::+, $($function)::+) };
+    ($($function:ident)::+, $handler:expr) => {{
+        #[derive(OpenApi)]
+        #[openapi(paths($($function)::+))]
+        struct Document;
+        (Document::openapi(), $handler.into_handler())
+    }};
+}
+
+/// Returns all API operations. The one for batches cannot call any of the others.
 pub(super) fn operations() -> Vec<Operation> {
+    operations_with(Batchable::default())
+}
+
+/// Returns all API operations. `batchable` serves the entries of batches.
+pub(super) fn operations_with(batchable: Batchable) -> Vec<Operation> {
+    let run_batch = move |client, key, body| batch::batch(batchable.clone(), client, key, body);
+
     let open = None;
     let read = Some(Permission::Read);
     let lock = Some(Permission::Lock);
@@ -51,7 +71,7 @@ pub(super) fn operations() -> Vec<Operation> {
         (read, one_lock, batch, routes!(locks::get_lock)),
         (lock, one_lock, batch, routes!(acquire::acquire)),
         (lock, some, batch, routes!(acquire::acquire_all)),
-        (lock, some, alone, routes!(batch::batch)),
+        (lock, some, alone, routes!(batch::batch, run_batch)),
         (lock, one_lock, batch, routes!(leases::release)),
         (lock, one_lock, batch, routes!(leases::set_value)),
         (operate, one_lock, batch, routes!(leases::revoke)),

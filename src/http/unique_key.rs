@@ -6,10 +6,7 @@
 //! Randomness cannot be measured in one key, so only two common mistakes are refused: a counter or
 //! a short name, and a name that a date is supposed to make unique.
 
-use axum::extract::FromRequestParts;
-use http::request::Parts;
-use lockring_client::wire::header::IDEMPOTENCY_KEY;
-
+use super::call::{Call, FromCall};
 use super::error::ApiError;
 
 /// The minimum length of a key that opens a session.
@@ -38,12 +35,9 @@ impl GuessableKey {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for GuessableKey {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let key = parts.headers.get(IDEMPOTENCY_KEY).map(|key| key.as_bytes());
-        let guessable = key.filter(|key| is_guessable(key));
+impl FromCall for GuessableKey {
+    async fn from_call(call: &mut Call) -> Result<Self, ApiError> {
+        let guessable = call.idempotency_key().filter(|key| is_guessable(key));
         Ok(Self(
             guessable.map(|key| String::from_utf8_lossy(key).into()),
         ))

@@ -11,7 +11,6 @@ use axum::response::Redirect;
 use axum::routing::get;
 use lockring_client::wire::route;
 
-use super::api::Api;
 use super::success::Success;
 
 const CSS: &str = "text/css; charset=utf-8";
@@ -43,7 +42,7 @@ pub(super) async fn ui() -> Success {
 
 /// Adds the routes that are not part of the API: the dashboard's static files, and a redirect from
 /// `/` to the dashboard.
-pub(super) fn add_files(router: Router<Api>) -> Router<Api> {
+pub(super) fn add_files(router: Router) -> Router {
     let redirect = get(|| async { Redirect::temporary(route::UI) });
     let mut router = router.route("/", redirect);
     for (path, content_type, text) in FILES {
