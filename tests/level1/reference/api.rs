@@ -19,6 +19,11 @@ const COMMON: &[ErrorCode] = &[
 /// Headers that many requests accept. The page's introduction explains them, so the parameter
 /// tables omit them.
 const HEADERS: &[&str] = &["Idempotency-Key", "Lockring-Seen"];
+/// Parameters that mean the same in every request, and that the page describes once.
+const SHARED: &[&str] = &["name", "ring", "member", "consistency", "min_revision"];
+
+/// The name, type and description of a parameter or a field.
+type Row<'a> = (String, String, &'a str);
 
 pub(super) fn page(document: &Value) -> String {
     let mut operations = Vec::new();
@@ -37,7 +42,13 @@ pub(super) fn page(document: &Value) -> String {
         let permission = operation["x-permission"].as_str().unwrap_or("none");
         page += &format!("| `{method} {path}` | [{summary}](#{anchor}) | {permission} |\n");
     }
-    page.push('\n');
+    let mut shared = BTreeSet::new();
+    for (.., operation) in &operations {
+        shared.extend(parameters(operation).into_iter().filter(is_shared));
+    }
+    assert_eq!(shared.len(), SHARED.len(), "{shared:#?}");
+    page += "\n## Common parameters\n\n";
+    page += &table("Parameter", &Vec::from_iter(shared));
     for tag in document["tags"].as_array().unwrap() {
         let title = text(tag, "x-displayName");
         let description = text(tag, "description");
@@ -71,22 +82,19 @@ fn section(method: &str, path: &str, operation: &Value, schemas: &Value) -> Stri
     let mut section =
         format!("### {summary}\n\n`{method} {path}`\n\n{description}\n\n{permission}\n\n");
 
-    let parameters = operation["parameters"].as_array().into_iter().flatten();
-    let parameters = parameters.filter(|one| !HEADERS.contains(&text(one, "name")));
-    let parameters = parameters.map(|one| {
-        let mut place = format!("{}, {}", text(one, "in"), kind(&one["schema"]));
-        if one["required"] == true {
-            place += ", required";
-        }
-        (
-            text(one, "name").to_owned(),
-            place,
-            text(one, "description"),
-        )
-    });
+    let (shared, own): (Vec<_>, Vec<_>) = parameters(operation).into_iter().partition(is_shared);
     let body = &operation["requestBody"]["content"]["application/json"]["schema"];
     let body = fields(&schemas[name(body).unwrap_or_default()], true);
-    section += &table("Parameter", &parameters.collect::<Vec<_>>());
+    section += &table("Parameter", &own);
+    // The path already shows its own parameters.
+    let shared: Vec<_> = shared
+        .iter()
+        .filter(|(_, place, _)| !place.starts_with("path"))
+        .map(|(name, ..)| format!("[`{name}`](#common-parameters)"))
+        .collect();
+    if !shared.is_empty() {
+        section += &format!("Accepts {}.\n\n", shared.join(" and "));
+    }
     section += &table("Body field", &body);
 
     let mut answers = Vec::new();
@@ -112,6 +120,27 @@ fn section(method: &str, path: &str, operation: &Value, schemas: &Value) -> Stri
         section += &format!("{caption}:\n\n```{language}\n{source}\n```\n\n");
     }
     section
+}
+
+fn parameters(operation: &Value) -> Vec<Row<'_>> {
+    let parameters = operation["parameters"].as_array().into_iter().flatten();
+    let parameters = parameters.filter(|one| !HEADERS.contains(&text(one, "name")));
+    let rows = parameters.map(|one| {
+        let mut place = format!("{}, {}", text(one, "in"), kind(&one["schema"]));
+        if one["required"] == true {
+            place += ", required";
+        }
+        (
+            text(one, "name").to_owned(),
+            place,
+            text(one, "description"),
+        )
+    });
+    rows.collect()
+}
+
+fn is_shared(parameter: &Row<'_>) -> bool {
+    SHARED.contains(&parameter.0.as_str())
 }
 
 /// A link to the error code in a description, unless every request can return that error.
@@ -194,8 +223,7 @@ fn kind_of_items(schema: &Value) -> String {
     }
 }
 
-/// The name, type and description of each field.
-fn fields(schema: &Value, in_request: bool) -> Vec<(String, String, &str)> {
+fn fields(schema: &Value, in_request: bool) -> Vec<Row<'_>> {
     let required = schema["required"].as_array();
     let is_required = |name: &str| required.is_some_and(|all| all.iter().any(|it| it == name));
     let fields = schema["properties"].as_object().into_iter().flatten();
@@ -220,7 +248,7 @@ fn fields(schema: &Value, in_request: bool) -> Vec<(String, String, &str)> {
     fields.collect()
 }
 
-fn table(title: &str, rows: &[(String, String, &str)]) -> String {
+fn table(title: &str, rows: &[Row<'_>]) -> String {
     let rows = rows.iter().map(|(name, kind, description)| {
         format!("| `{name}` | {kind} | {} |\n", cell(description))
     });

@@ -5,6 +5,8 @@ use clap::{Arg, Command};
 /// The heading of the options with which a command connects to a cluster. They are the same for all
 /// commands, so the page lists them once.
 const CONNECTION: &str = "Connection options";
+/// The help text of the `--json` option of most commands, which the page also lists once.
+const JSON: &str = "Print JSON instead of text";
 
 pub(super) fn page() -> String {
     let mut command = lockring::cli::command();
@@ -19,6 +21,11 @@ pub(super) fn page() -> String {
     let (_, exit_codes) = after.split_once("Exit codes:\n").unwrap();
     page += &format!("\n## Exit codes\n\n```text\n{exit_codes}\n```\n\n## {CONNECTION}\n\n");
     page += &options(command.find_subcommand("acquire").unwrap(), is_connection);
+    let others = commands_without(&command, is_connection).join(", ");
+    page += &format!("\nAll commands accept these options, except {others}.\n");
+    let others = commands_without(&command, |argument| argument.get_long() == Some("json"));
+    let others = others.join(", ");
+    page += &format!("\n## JSON output\n\nAll commands accept `--json`, except {others}.\n");
     for subcommand in visible(&command) {
         add(subcommand, 2, &mut page);
     }
@@ -45,12 +52,9 @@ fn add(command: &Command, level: usize, page: &mut String) {
         "#".repeat(level),
         about.to_string().trim()
     );
-    let own = options(command, |argument| !is_connection(argument));
+    let own = options(command, is_own);
     if !own.is_empty() {
         *page += &format!("\n{own}");
-    }
-    if command.get_arguments().any(is_connection) {
-        *page += "\nThis command also accepts the [connection options](#connection-options).\n";
     }
     if let Some(after) = command.get_after_help() {
         *page += &format!("\n```text\n{after}\n```\n");
@@ -62,6 +66,25 @@ fn add(command: &Command, level: usize, page: &mut String) {
 
 fn is_connection(argument: &Arg) -> bool {
     argument.get_help_heading() == Some(CONNECTION)
+}
+
+/// Whether an option is listed in the section of its command.
+fn is_own(argument: &Arg) -> bool {
+    let help = argument.get_help().map(ToString::to_string);
+    !is_connection(argument) && help.as_deref() != Some(JSON)
+}
+
+/// The names of the commands that have no subcommands, and no option for which `is_wanted` is true.
+fn commands_without(command: &Command, is_wanted: fn(&Arg) -> bool) -> Vec<String> {
+    let mut names = Vec::new();
+    for subcommand in visible(command) {
+        if subcommand.has_subcommands() {
+            names.extend(commands_without(subcommand, is_wanted));
+        } else if !subcommand.get_arguments().any(is_wanted) {
+            names.push(format!("`{}`", subcommand.get_bin_name().unwrap()));
+        }
+    }
+    names
 }
 
 /// A table of the options for which `is_listed` is true.

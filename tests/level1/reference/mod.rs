@@ -119,7 +119,7 @@ fn reference_of_the_errors_is_current() {
         };
         let status = code.status();
         table += &format!("| [`{code}`](#{code}-{status}) | {status} | {effect} | {retry} |\n");
-        sections += &format!("## `{code}` ({status})\n\n{meaning}\n\nRetry: {retry}.\n\n");
+        sections += &format!("## `{code}` ({status})\n\n{meaning}\n\n");
     }
     compare("errors.md", &format!("{table}\n{sections}"));
 }
