@@ -441,7 +441,7 @@ impl Connection {
                 connection.reply(args, connection.run_on_keys(args).await, &mut reply);
                 (budget.charge(reply.capacity()), reply)
             });
-            for (_charge, reply) in &budget.requests(replies.collect()).await {
+            for (_charge, reply) in &budget.requests(Vec::from_iter(replies)).await {
                 budget.step().await;
                 out.extend_from_slice(reply);
             }
