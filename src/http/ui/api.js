@@ -10,17 +10,14 @@ export class NoAnswer extends Error {}
  */
 export class Denied extends Error {}
 
-/** The revision of the most recent response. */
-export let revision = 0;
-
-export const get = async (path, signal = AbortSignal.timeout(TIMEOUT_MS)) => {
+export const get = async (path) => {
   const call = `GET ${path.split("?")[0]}`;
   const token = sessionStorage.getItem("token");
   const headers = token ? { authorization: `Bearer ${token}` } : {};
+  const signal = AbortSignal.timeout(TIMEOUT_MS);
   const response = await fetch(path, { headers, signal, cache: "no-store" }).catch(() => {
     throw new NoAnswer(`${call} failed: no response from the node`);
   });
-  revision = Number(response.headers.get("lockring-revision")) || revision;
   if (response.ok) return response;
   // No message is needed, because the login form already states that an access token is required.
   if (response.status === 401 && !token) throw new Denied("");
@@ -49,21 +46,3 @@ export const read = async (path, parameters = {}) => {
   const query = given.map(([name, value]) => `${name}=${encodeURIComponent(value)}`).join("&");
   return (await get(query ? `${path}?${query}` : path)).json();
 };
-
-/**
- * Parses a response as server-sent events. The built-in `EventSource` is not used because it cannot
- * send an `Authorization` header.
- */
-export async function* eventsOf({ body }) {
-  let rest = "";
-  for await (const text of body.pipeThrough(new TextDecoderStream())) {
-    const blocks = (rest + text).split("\n\n");
-    rest = blocks.pop();
-    for (const block of blocks) {
-      const field = (name) => block.match(new RegExp(`^${name}: ?(.*)$`, "m"))?.[1];
-      if (field("data")) {
-        yield { id: field("id"), kind: field("event"), data: JSON.parse(field("data")) };
-      }
-    }
-  }
-}

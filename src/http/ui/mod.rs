@@ -18,10 +18,12 @@ const JS: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and contents of each file that the page loads. The files are served
 /// separately because the page's Content-Security-Policy forbids inline scripts and styles.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 10] = [
     ("/ui/page.css", CSS, include_str!("page.css")),
     ("/ui/page.js", JS, include_str!("page.js")),
     ("/ui/api.js", JS, include_str!("api.js")),
+    ("/ui/commands.js", JS, include_str!("commands.js")),
+    ("/ui/search.js", JS, include_str!("search.js")),
     ("/ui/ring.js", JS, include_str!("ring.js")),
     ("/ui/history.js", JS, include_str!("history.js")),
     ("/ui/timeline.js", JS, include_str!("timeline.js")),

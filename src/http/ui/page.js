@@ -3,12 +3,16 @@
 //
 // Each part of the page loads independently. If a request fails, the affected part shows the error
 // and the other parts continue to update. The URL fragment selects the view, for example `#/locks`
-// or `#/lock/NAME`.
+// or `#/lock/NAME`, and holds the filters, as in `#/locks?search=billing`.
 
-import { Denied, NoAnswer, eventsOf, get, isDotSegment, read, revision, segment } from "./api.js";
-import { $, count, duration, h, number, percent, show, table, time } from "./elements.js";
+import { Denied, NoAnswer, get, isDotSegment, read, segment } from "./api.js";
+import { Commands, endpointsOption } from "./commands.js";
+import {
+  $, count, duration, h, isolated, number, percent, show, table, time,
+} from "./elements.js";
 import { History, PAGE_EVENTS, leasesOf } from "./history.js";
 import { SLOTS, circle, colour, moves } from "./ring.js";
+import { eventsTable, searchHistory } from "./search.js";
 import { Timeline } from "./timeline.js";
 import {
   DELAYS, describe, explanationText, heldBy, indexText, lockLink, modeText, permitsText, soft, who,
@@ -24,14 +28,13 @@ const FIRST_SEARCHED = 10_000;
 const TOP_ROWS = 30;
 /** The maximum value of the counter of contended locks (locks with waiters). */
 const CONTENDED_MAX = 100;
-const EVENTS_MAX = 200;
-const EVENTS_REFRESH_MS = 250;
 /** A node that lags by more than this number of log entries is shown with a warning. */
 const LAG_MAX = 1000;
 
 /** The initial number of rows in each list. "Show more" doubles the number. */
 const FIRST_ROWS = {
   locks: 100, sessions: 100, holders: 5, queue: 5, history: 10, members: 12, moves: 12,
+  losses: 5, activity: 5, events: 100,
 };
 const rows = { ...FIRST_ROWS };
 
@@ -52,7 +55,7 @@ const health = ({ leader, nodes }) => {
   const answering = voters.filter((node) => node.reachable).length;
   const needed = Math.floor(voters.length / 2) + 1;
   if (nodes.length === 0) {
-    return ["bad", "Not in a cluster yet", "To add this node, run: lockring cluster add"];
+    return ["bad", "Not in a cluster yet", "To add this node, see: lockring cluster add --help"];
   }
   if (answering < needed) {
     return ["bad", "No quorum", `This node can reach ${answering} of ${voters.length} voters, ` +
@@ -89,8 +92,9 @@ const nodeState = ({ reachable, role, lag }) => {
 };
 const isHere = (node) => node.api === location.origin;
 const took = (what, times) => (times ? [`${what} ${(times.median_us / 1000).toFixed(1)} ms`] : []);
-const showNodes = () => show("nodes", cluster.nodes.map((node) => {
-  const [level, state] = nodeState(node);
+/** `stateOf` returns a node's severity level and the word for its state. */
+const showNodes = (stateOf) => show("nodes", cluster.nodes.map((node) => {
+  const [level, state] = stateOf(node);
   const version = node.version ? `version ${node.version}` : node.unreachable_reason;
   const times = [...took("fsync", node.sync), ...took("round trip", node.round_trip)];
   return h("li", { class: level },
@@ -105,15 +109,20 @@ const showCluster = async () => {
   const [level, headline, explanation] = health(cluster);
   hasLeader = level !== "bad";
   showHealth(level, headline, explanation);
-  showNodes();
+  showNodes(nodeState);
 };
+/** Says, above the page and in the dialog, why the data may be out of date. */
+const showStale = (reason) => {
+  document.body.classList.toggle("stale", Boolean(reason));
+  for (const id of ["stale", "lock-stale"]) show(id, reason);
+};
+const lastUpdate = () => `The data is from ${time(answered)}, and may be out of date.`;
 const showLost = () => {
-  document.body.classList.add("lost");
-  for (const node of cluster?.nodes.filter(isHere) ?? []) node.reachable = false;
-  if (cluster) showNodes();
-  const others = cluster?.nodes.length > 1 ? " Open the dashboard of another node:" : "";
-  showHealth("bad", "This node is not responding", answered
-    ? `The data below was last updated at ${time(answered)}.${others}`
+  showStale(answered && `This node is not responding. ${lastUpdate()}`);
+  // Behind a proxy or another host name, the page cannot tell which node has served it.
+  if (cluster) showNodes((node) => (isHere(node) ? ["bad", "Down"] : ["unknown", "Unknown"]));
+  showHealth("bad", "This node is not responding", cluster?.nodes.length > 1
+    ? "Open the dashboard of another node:"
     : "The dashboard will keep trying to connect.");
 };
 
@@ -136,25 +145,32 @@ const showTotals = async () => {
 
 // ---- Locks and sessions ----
 
-/**
- * Fetches pages of a list until enough rows match, updates the displayed row count, and returns the
- * rows to show.
- */
-const collect = async (name, parameters, filter) => {
+/** Fetches pages of a list until enough rows match the filter. */
+const scan = async (name, { parameters, filter }) => {
   const found = [];
   const searchedMax = FIRST_SEARCHED * rows[name] / FIRST_ROWS[name];
   let next;
-  let searched = 0;
+  let scanned = 0;
   do {
     const limit = filter ? PAGE_ROWS_MAX : Math.min(PAGE_ROWS_MAX, rows[name] - found.length);
     const page = await readData(`/v1/${name}`, { ...parameters, limit, after: next });
     found.push(...page[name].filter(filter ?? (() => true)));
-    searched += page[name].length;
+    scanned += page[name].length;
     next = page.next;
-  } while (next && found.length < rows[name] && searched < searchedMax);
+  } while (next && found.length < rows[name] && scanned < searchedMax);
+  return { found, next };
+};
+
+/**
+ * Combines the scans of a list, which must find different rows. Updates the displayed row count,
+ * and returns the rows to show.
+ */
+const collect = async (name, scans) => {
+  const results = await Promise.all(scans.map((it) => scan(name, it)));
+  const found = results.flatMap((result) => result.found);
   const shown = found.slice(0, rows[name]);
-  const more = Boolean(next) || found.length > shown.length;
-  const filtered = filter || Object.values(parameters).some(Boolean);
+  const more = results.some(({ next }) => next) || found.length > shown.length;
+  const filtered = scans.some(({ filter }) => filter);
   const total = more ? totals[name] : shown.length;
   const noun = name.slice(0, -1);
   $(`${name}-more`).hidden = !more;
@@ -164,11 +180,14 @@ const collect = async (name, parameters, filter) => {
   return shown;
 };
 
+/** The start of the lock names and owners that the user is looking for. */
+const searched = () => $("search").value.trim();
+
 /** The session whose locks are listed, or undefined for all locks. */
 let chosenSession;
 
 const showContended = async () => {
-  const parameters = { by: "waiters", prefix: $("prefix").value, limit: CONTENDED_MAX };
+  const parameters = { by: "waiters", prefix: searched(), limit: CONTENDED_MAX };
   const top = await readData("/v1/top", parameters);
   const found = top.locks.filter((lock) => lock.waiters > 0).length;
   const canBeMore = found === CONTENDED_MAX || (found > 0 && !top.complete);
@@ -176,7 +195,7 @@ const showContended = async () => {
 };
 
 const showLocks = async () => {
-  const prefix = $("prefix").value;
+  const prefix = searched();
   const isOfSession = ({ session }) => session === chosenSession;
   const listsSession = (lock) => lock.holders.some(isOfSession) || lock.queue.some(isOfSession);
   // The API truncates the holders and the queue, and looking up a session requires its full ID,
@@ -187,10 +206,14 @@ const showLocks = async () => {
     $("contended").checked && ((lock) => lock.queue_total > 0),
     chosenSession && ((lock) => listsSession(lock) || isUnconfirmed(lock)),
   ].filter(Boolean);
-  const filter = conditions.length > 0
-    ? (lock) => conditions.every((condition) => condition(lock))
-    : undefined;
-  const locks = await collect("locks", { prefix }, filter);
+  const filterOf = (all) => (all.length > 0 ? (lock) => all.every((it) => it(lock)) : undefined);
+  const hasOnlyOwner = ({ lock, holders, queue }) => !lock.startsWith(prefix) &&
+    [...holders, ...queue].some(({ owner }) => owner.startsWith(prefix));
+  const filter = filterOf(conditions);
+  const locks = await collect("locks", [
+    { parameters: { prefix }, filter },
+    prefix && { filter: filterOf([...conditions, hasOnlyOwner]) },
+  ].filter(Boolean));
   show("locks-session", chosenSession && [
     "Showing the locks that session ", h("code", {}, chosenSession), " holds or is waiting for. ",
     locks.some(isUnconfirmed) && "Unconfirmed locks have more holders or waiters than the API " +
@@ -199,11 +222,11 @@ const showLocks = async () => {
   ]);
   // A free lock does not appear in the list but can have a history, so offer a direct link.
   show("locks-free", prefix && locks[0]?.lock !== prefix &&
-    ["Open ", lockLink(prefix), " to see its history, even if the lock is free."]);
+    ["Open the lock ", lockLink(prefix), " to see its history, even if it is free."]);
   if (locks.length === 0) {
     return show("locks-rows", h("p", {}, prefix || filter ? "No locks match the filter." : [
       "No locks are held. To acquire an example lock, run: ",
-      h("code", {}, "lockring exec demo -- sleep 60"),
+      h("code", {}, `lockring exec ${endpointsOption(cluster)} demo -- sleep 60`),
     ]));
   }
   const columns = { Lock: "name", "Held by": "who", "Held for": "number", Waiting: "number" };
@@ -215,8 +238,24 @@ const showLocks = async () => {
   ])));
 };
 
+/** Shows a list of past events that match the search. */
+const showPast = async (list, noun, lost) => {
+  const limit = Math.min(rows[list], PAGE_ROWS_MAX);
+  const found = await searchHistory(readData, { text: searched(), lost, limit });
+  found.hasMore &&= limit < PAGE_ROWS_MAX;
+  const none = `There are no ${searched() && "matching "}${noun}`;
+  show(`${list}-rows`, eventsTable(found, list, none));
+};
+const showLosses = () => showPast("losses", "lost leases", true);
+const showEvents = () => showPast("events", "events");
+/** A search also finds the locks that are free by now, and the owners that are gone. */
+const showActivity = async () => {
+  $("activity").hidden = !searched();
+  if (searched()) await showPast("activity", "events");
+};
+
 const showTop = async () => {
-  const top = await readData("/v1/top", { by: $("by").value, limit: TOP_ROWS });
+  const top = await readData("/v1/top", { by: $("by").value, prefix: searched(), limit: TOP_ROWS });
   show("top-window", `in the last ${duration(top.window_ms)}`,
     !top.complete && "; the node's statistics are incomplete, so these numbers may be too low");
   if (top.locks.length === 0) return show("top-rows", h("p", {}, "No recent lock activity."));
@@ -241,8 +280,10 @@ const sessionLocks = ({ session, leases, locks, waiting_for: awaited }) => [
 ];
 
 const showSessions = async () => {
-  const owner = $("owner").value;
-  const sessions = await collect("sessions", { owner });
+  const owner = searched();
+  const matches = (session) =>
+    [session.owner, ...session.locks, ...session.waiting_for].some((it) => it.startsWith(owner));
+  const sessions = await collect("sessions", [{ filter: owner ? matches : undefined }]);
   if (sessions.length === 0) {
     const empty = owner ? "No sessions match the filter." : "There are no open sessions.";
     return show("sessions-rows", h("p", {}, empty));
@@ -255,7 +296,7 @@ const showSessions = async () => {
     // renewal is overdue.
     const late = session.ttl_ms && session.expires_in_ms < session.ttl_ms / 3;
     return [
-      session.owner || soft("no owner"),
+      session.owner ? isolated(session.owner) : soft("no owner"),
       h("code", {}, session.session), sessionLocks(session), duration(session.ttl_ms),
       h(late ? "b" : "span", {}, duration(session.expires_in_ms)),
     ];
@@ -286,12 +327,12 @@ const showLock = async () => {
   opened.lock = { ...lock, readAt: Date.now() };
   const { holders, queue, delayed_for_ms: delay } = lock;
   const revoked = holders.find((holder) => holder.revoked);
-  suggestCommands(lock.lock, lock.holders_total === 1 ? holders[0].fence : undefined);
+  opened.commands.update(lock, cluster);
   show("lock-now",
     revoked && h("p", { class: "warn" },
-      `An operator has revoked this lock. Reason: ${revoked.revoked}`),
+      "An operator has revoked this lock. Reason: ", isolated(revoked.revoked)),
     delay > 0 && h("p", { class: "warn" }, `This lock is delayed for ${duration(delay)}, until ` +
-      `${new Date(Date.now() + delay).toLocaleString()}: ${DELAYS[lock.delay_cause]}.`),
+      `${time(Date.now() + delay)}: ${DELAYS[lock.delay_cause]}.`),
     h("h3", {}, holders.length > 0 ? "Held by" : "Not held"),
     holders.length > 0 && table(
       {
@@ -299,7 +340,7 @@ const showLock = async () => {
         "Expires in": "number",
       },
       holders.slice(0, rows.holders).map((holder) => [
-        [who(holder), holder.value && h("small", {}, holder.value)],
+        [who(holder), holder.value && h("small", {}, isolated(holder.value))],
         [modeText(holder.mode), indexText(holder) && soft(`, ${indexText(holder)}`)],
         String(holder.fence), duration(holder.held_ms),
         duration(Math.min(holder.expires_in_ms ?? Infinity, holder.hold_ends_in_ms ?? Infinity)),
@@ -318,6 +359,19 @@ const showLock = async () => {
     rest("queue", queue, lock.queue_total));
 };
 
+const showCheckpoint = async () => {
+  const opened = open;
+  // The lock's own checkpoint is the first with its name as a prefix.
+  const { checkpoints } = await readData("/v1/checkpoints", { prefix: opened.name, limit: 1 });
+  if (open !== opened) return;
+  const { lock, text, fence, age_ms: ageMs } = checkpoints[0] ?? {};
+  show("checkpoint", lock === opened.name && [
+    h("h3", {}, "Checkpoint"),
+    h("pre", { dir: "auto" }, text || soft("empty text")),
+    h("small", {}, `Saved ${duration(ageMs)} ago, with fencing token ${fence}.`),
+  ]);
+};
+
 const showHistory = async () => {
   const opened = open;
   const { history, timeline, lock } = opened;
@@ -333,7 +387,8 @@ const showHistory = async () => {
   }
   await history.readEarlier(Math.max(wanted, opened.eventsWanted));
   if (open !== opened) return;
-  if (opened.lockOfHistory) timeline.update(leasesOf(history, opened.lockOfHistory), history);
+  const explained = opened.lockOfHistory &&
+    timeline.update(leasesOf(history, opened.lockOfHistory), history);
 
   const { events } = history;
   const newest = events.slice(-rows.history).reverse();
@@ -348,83 +403,24 @@ const showHistory = async () => {
         who(event), event.fence && String(event.fence), time(event.wall_ms),
       ])),
     events.length > rows.history && h("button", { "data-more": "history" }, "Show more"));
+  await explained;
 };
 
 /**
  * Fetches the explanation of why a lease ended. Without `fence`, the API explains the last lease
- * that was lost. This is called only on demand, because the server has to scan the history.
+ * that was lost. The explanation also describes the present, so each refresh repeats the request.
  */
 const explain = async (name, fence) =>
   (await readData(`${lockPath(name)}/why`, { fence })).explanation;
-const showWhy = async (fence) => {
-  const { name } = open;
-  const explanation = await explain(name, fence);
-  if (open?.name !== name) return;
-  show("why", explanationText(explanation));
-  $("why").scrollIntoView({ block: "nearest" });
-};
-
-// ---- Events ----
-
-/**
- * The latest event for each combination of lock, event kind and cause, with a count of the
- * occurrences. Grouping prevents a busy lock from flooding the table.
- */
-const events = new Map();
-const addEvent = (event) => {
-  const cause = event.cause ?? event.session_end_cause ?? event.code;
-  const key = JSON.stringify([event.lock, event.event, cause]);
-  const times = (events.get(key)?.times ?? 0) + 1;
-  // A `Map` iterates in insertion order, so deleting the key first moves the entry to the end.
-  events.delete(key);
-  events.set(key, { ...event, times });
-  if (events.size > EVENTS_MAX) events.delete(events.keys().next().value);
-};
-/** The ID of the last event received. The stream resumes after this event. */
-let lastEvent;
-/** The `AbortController` of the event stream. Undefined while no stream is open. */
-let following;
-/** The error to show if access to the event stream was denied. */
-let unreadable;
-/** The timer for rendering new events, which limits the rate of redraws. */
-let eventsTimer;
-
-const showEvents = async () => {
-  eventsTimer = undefined;
-  // The timer can fire after the user has switched to another view.
-  if (view !== "events") return;
-  if (!following) {
-    following = new AbortController();
-    follow(following);
-  }
-  if (unreadable) throw unreadable;
-  const columns = { Event: "name", Lock: "who", Owner: "who", Count: "number", Time: "time" };
-  show("events-rows", table(columns, [...events.values()].reverse().map((event) => [
-    describe(event), event.lock && lockLink(event.lock), who(event),
-    event.times > 1 && number(event.times), time(event.wall_ms),
-  ])));
-};
-const follow = async ({ signal }) => {
-  // Start the first stream in the past, so that the table shows recent events. Not every revision
-  // produces an event, so go back by more than `EVENTS_MAX` revisions.
-  lastEvent ??= Math.max(0, revision - 5 * EVENTS_MAX);
-  while (!signal.aborted) {
-    try {
-      const stream = await get(`/v1/events?after=${lastEvent}`, signal);
-      unreadable = undefined;
-      for await (const { id, kind, data } of eventsOf(stream)) {
-        lastEvent = id ?? lastEvent;
-        // Do not display gaps, which only indicate that events are missing.
-        if (kind !== "gap") addEvent(data);
-        eventsTimer ??= setTimeout(showEvents, EVENTS_REFRESH_MS);
-      }
-    } catch (error) {
-      // Show only authorization errors. After any other error, the loop reconnects and resumes
-      // after the last event.
-      unreadable = error instanceof Denied ? error : undefined;
-    }
-    await new Promise((done) => setTimeout(done, REFRESH_MS));
-  }
+const showWhy = async () => {
+  const opened = open;
+  const { name, why } = opened;
+  if (why === undefined) return;
+  const explanation = await explain(name, why).catch((error) => {
+    if (open === opened) show("why");
+    throw error;
+  });
+  if (open === opened && opened.why === why) show("why", explanationText(explanation));
 };
 
 // ---- Rings ----
@@ -434,30 +430,32 @@ let chosenRing;
 const showRings = async () => {
   const { rings } = await readData("/v1/rings");
   $("rings-total").textContent = number(rings.length);
-  document.body.classList.toggle("no-rings", rings.length === 0);
-  if (rings.length === 0) return show("ring", h("p", {}, "There are no rings."));
+  document.body.classList.toggle("no-rings", rings.length === 0 && !chosenRing);
+  if (rings.length === 0 && !chosenRing) return show("ring", h("p", {}, "There are no rings."));
   const names = rings.map(({ ring }) => ring);
-  const name = names.includes(chosenRing)
-    ? chosenRing
-    : names.find((other) => !isDotSegment(other)) ?? names[0];
+  const name = chosenRing || (names.find((other) => !isDotSegment(other)) ?? names[0]);
+  const links = h("h2", {}, names.map((other) => h("a", {
+    href: `#/ring/${encodeURIComponent(other)}`,
+    "aria-current": other === name ? "true" : undefined,
+  }, isolated(other))));
+  if (!names.includes(name)) {
+    return show("ring", links, h("p", { class: "warn" }, "There is no ring ", isolated(name), "."));
+  }
   const ring = await readData(`/v1/rings/${segment(name)}`);
   const { members } = ring;
   const moving = moves(ring.table);
   const badge = (at) => h("i", { class: colour(at) }, at < 0 ? "none" : String(at + 1));
   const badgeOf = (name) => badge(members.findIndex(({ member }) => member === name));
   show("ring",
-    h("h2", {}, rings.map(({ ring }) => h("a", {
-      href: `#/ring/${encodeURIComponent(ring)}`,
-      "aria-current": ring === name ? "true" : undefined,
-    }, ring))),
+    links,
     circle(members, moving),
     table({ Member: "name", Share: "number", Weight: "number" },
       members.slice(0, rows.members).map((member, at) => [
-        [badge(at), " ", member.member,
+        [badge(at), " ", isolated(member.member),
           member.state !== "active" && h("small", {}, member.state),
           member.stalled && h("small", {}, "stalled"),
           Object.entries(member.addresses).map(([purpose, address]) =>
-            h("small", {}, `${purpose} ${address}`))],
+            h("small", {}, isolated(purpose), " ", isolated(address)))],
         percent(member.slots / SLOTS), String(member.weight),
       ])),
     rest("members", members),
@@ -474,14 +472,19 @@ let view = "locks";
 /** The URL fragment to restore when the lock dialog is closed. */
 let viewHash = "#/locks";
 
+/** When each part of the page was last loaded. */
+const loadedAt = new Map();
+
 /**
  * Loads one part of the page. If the request fails, the part keeps its content and displays the
- * error, which is also returned.
+ * error with the time of that content. The error is also returned.
  */
 const part = async (name, load) => {
   let error;
   await load().catch((caught) => { error = caught; });
-  show(`${name}-error`, error?.message);
+  if (!error) loadedAt.set(name, Date.now());
+  const age = loadedAt.has(name) && ` (last updated at ${time(loadedAt.get(name))})`;
+  show(`${name}-error`, error && [error.message, age]);
   return error;
 };
 
@@ -489,6 +492,9 @@ const refresh = async () => {
   const error = await part("cluster", showCluster);
   if (error instanceof NoAnswer) return showLost();
   if (error instanceof Denied) return showLogin(error.message);
+  $("logout").hidden = !sessionStorage.getItem("token");
+  const noLeader = !hasLeader && "This node has no leader, so its data may be out of date.";
+  if (noLeader) showStale(noLeader);
   // On a wide screen, the lock list remains visible next to the rings, so refresh it too.
   const main = view === "rings" ? "locks" : view;
   await Promise.all([
@@ -496,13 +502,17 @@ const refresh = async () => {
     part(main, VIEWS[main]),
     part("rings", showRings),
     main === "locks" && part("contended", showContended),
+    main === "locks" && part("losses", showLosses),
+    main === "locks" && part("activity", showActivity),
+    open && part("why", showWhy),
+    open && part("checkpoint", showCheckpoint),
     // Read the lock before its history. That way, the history contains the grant of every listed
     // holder, unless the event has been deleted.
     open && part("lock", showLock).then(() => open && part("history", showHistory)),
   ]);
   answered = Date.now();
   show("updated", `updated ${time(answered)}`);
-  document.body.classList.remove("lost");
+  showStale(noLeader);
 };
 
 /** Interrupts the delay before the next refresh. */
@@ -524,16 +534,8 @@ const run = async () => {
   }
 };
 
-const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
-/** Shows the operator's commands for one lease, so that a late command spares the next holder. */
-const suggestCommands = (name, fence = "FENCE") => {
-  for (const command of ["revoke", "break"]) {
-    const text = `lockring ${command} ${quoted(name)} --fence ${fence} --reason 'REASON'`;
-    // Replacing the text would clear the user's selection.
-    if ($(command).textContent !== text) $(command).textContent = text;
-  }
-};
-const openLock = (name) => {
+/** With `why`, also explains the end of the lease with that fencing token. */
+const openLock = (name, why) => {
   const history = new History((parameters) => readData(`${lockPath(name)}/history`, parameters));
   const timeline = new Timeline({
     explain: (fence) => explain(name, fence),
@@ -547,12 +549,15 @@ const openLock = (name) => {
     },
   });
   open?.timeline.close();
-  open = { name, history, timeline, eventsWanted: 0, wantsEarlier: false };
+  const commands = new Commands(name);
+  open = { name, why, history, timeline, commands, eventsWanted: 0, wantsEarlier: false };
   for (const list of ["holders", "queue", "history"]) rows[list] = FIRST_ROWS[list];
-  $("lock-name").textContent = name;
-  suggestCommands(name);
-  for (const id of ["lock-now", "timeline", "lock-history", "why"]) show(id);
-  for (const name of ["lock", "history", "why"]) show(`${name}-error`);
+  show("lock-name", isolated(name));
+  for (const id of ["lock-now", "checkpoint", "timeline", "lock-history", "why"]) show(id);
+  for (const id of ["lock", "checkpoint", "history", "why"]) {
+    show(`${id}-error`);
+    loadedAt.delete(id);
+  }
   if (!$("lock").open) $("lock").showModal();
 };
 const closeLock = () => {
@@ -570,6 +575,7 @@ const closeLock = () => {
 const showLogin = (message) => {
   closeLock();
   $("login").hidden = false;
+  $("logout").hidden = true;
   show("login-error", message);
   $("token").select();
   $("token").focus();
@@ -583,51 +589,90 @@ const decode = (text) => {
     return text;
   }
 };
+/** Splits the URL fragment into its path and its parameters. A typed name can contain `?`. */
+const fragment = () => {
+  const [path, query] = location.hash.split(/\?(?=(?:search|contended|by|why)=)/);
+  return { path, parameters: new URLSearchParams(query) };
+};
+/** Writes the filters into the URL, so that they survive a reload and can be shared. */
+const saveFilters = () => {
+  const filters = {
+    search: $("search").value,
+    contended: $("contended").checked,
+    by: $("by").selectedIndex > 0 && $("by").value,
+    why: open?.why,
+  };
+  const query = new URLSearchParams(Object.entries(filters).filter(([, value]) => value));
+  history.replaceState(null, "", `${fragment().path || "#/locks"}${query.size ? `?${query}` : ""}`);
+};
+/** Applies the filters that the URL names. The page's own links keep the others. */
+const loadFilters = (parameters) => {
+  if (parameters.has("search")) $("search").value = parameters.get("search");
+  if (parameters.has("contended")) $("contended").checked = true;
+  if (parameters.has("by")) $("by").value = parameters.get("by");
+};
+
 const navigate = () => {
   if (!$("login").hidden) return;
+  const { path, parameters } = fragment();
+  loadFilters(parameters);
   // A manually typed URL can contain a name with unescaped slashes, so rejoin the segments.
-  const [what, ...segments] = location.hash.slice(2).split("/");
+  const [what, ...segments] = path.slice(2).split("/");
   const name = decode(segments.join("/"));
   if (Object.hasOwn(VIEWS, what) || what === "rings") view = what;
   if (what === "session") view = "locks";
-  if (what === "ring") chosenRing = name;
+  if (what === "ring") {
+    chosenRing = name;
+    document.body.classList.remove("no-rings");
+  }
   // On a narrow screen, rings are only visible in their own view.
   if (what === "ring" && !$("rings").checkVisibility()) view = "rings";
   if (what !== "lock") {
-    viewHash = location.hash || "#/locks";
+    viewHash = path || "#/locks";
     chosenSession = what === "session" ? name : undefined;
   }
   document.body.dataset.view = view;
-  if (view !== "events") {
-    following?.abort();
-    following = undefined;
-  }
   for (const link of document.querySelectorAll("nav a")) {
     link.ariaCurrent = link.hash === `#/${view}` ? "page" : null;
   }
-  if (what === "lock" && name) openLock(name);
+  if (what === "lock" && name) openLock(name, parameters.get("why") ?? undefined);
   else closeLock();
+  saveFilters();
   refreshNow();
 };
 
 addEventListener("hashchange", navigate);
-document.addEventListener("visibilitychange", refreshNow);
-for (const input of document.querySelectorAll(".tools :is(input, select)")) {
-  input.addEventListener("input", refreshNow);
+document.addEventListener("visibilitychange", () => {
+  // A hidden page is not refreshed, and the node may be slow to respond when it is shown again.
+  if (document.hidden && answered) showStale(lastUpdate());
+  refreshNow();
+});
+for (const id of ["search", "contended", "by"]) {
+  $(id).addEventListener("input", () => {
+    saveFilters();
+    refreshNow();
+  });
 }
 document.addEventListener("click", ({ target }) => {
   if (target.dataset.more) {
     rows[target.dataset.more] *= 2;
     refreshNow();
   }
-  if ("why" in target.dataset) part("why", () => showWhy(target.dataset.why));
+  if ("why" in target.dataset) {
+    open.why = target.dataset.why;
+    saveFilters();
+    part("why", showWhy).then(() => $("lock").scrollTo(0, 0));
+  }
   // A click on the dialog's backdrop has the dialog itself as its target.
   if (target === $("close") || target === $("lock")) $("lock").close();
 });
 $("lock").addEventListener("close", () => {
   // The `close` event is dispatched asynchronously, so the dialog may have been reopened by now.
-  if (open && !$("lock").open) location.hash = viewHash;
+  // Replacing the history entry keeps the browser's Back button from reopening the lock.
+  if (open && !$("lock").open) location.replace(viewHash);
 });
+$("operate").addEventListener("toggle", () => open?.commands.render());
+$("lease").addEventListener("input", () => open?.commands.render());
 $("timeline").addEventListener("click", (event) => open?.timeline.onClick(event));
 $("timeline").addEventListener("keydown", (event) => open?.timeline.onKey(event));
 for (const type of ["pointerdown", "pointermove"]) {
@@ -635,9 +680,15 @@ for (const type of ["pointerdown", "pointermove"]) {
 }
 $("login").addEventListener("submit", (event) => {
   event.preventDefault();
-  sessionStorage.setItem("token", $("token").value);
+  sessionStorage.setItem("token", $("token").value.trim());
+  $("token").value = "";
   $("login").hidden = true;
   navigate();
+});
+$("logout").addEventListener("click", () => {
+  sessionStorage.removeItem("token");
+  // Reloading also removes the data and the typed token from the page.
+  location.reload();
 });
 navigate();
 run();

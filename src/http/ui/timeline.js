@@ -11,7 +11,9 @@
 // Bars are SVG elements with percentage coordinates, because the page's Content-Security-Policy
 // forbids inline styles.
 
-import { $, count, h, number, preciseDuration, preciseTime, show, svg, time } from "./elements.js";
+import {
+  $, clock, count, h, isolated, number, preciseClock, preciseDuration, preciseTime, show, svg, time,
+} from "./elements.js";
 import { eventText, explanationText, modeText, soft, who } from "./words.js";
 
 const VISIBLE_ROWS = 12;
@@ -166,7 +168,7 @@ const ticksEvery = (stepMs, { x, sections }) => {
     // A label starts at its tick, so there is no room for one at the right edge.
     if (hasRoom && position <= 100 - LABEL_DISTANCE) {
       // There is no room for both a date and milliseconds.
-      const label = stepMs < 1000 ? preciseTime(ms).slice(-12) : time(ms);
+      const label = stepMs < 1000 ? preciseClock(ms).slice(-12) : clock(ms);
       ticks.push({ position, label });
     }
   }
@@ -223,20 +225,10 @@ const summary = (lease) => [
   stateText(lease),
 ].filter(Boolean).join(", ");
 
-/** How many characters at the end of an owner label remain visible in a narrow column. */
-const OWNER_END = 8;
-/** Cuts a long label in the middle, because the pods of a Deployment differ only at the end. */
-const holderLabel = (lease) => {
-  const characters = [...(lease.owner ?? "")];
-  const end = characters.splice(Math.max(OWNER_END, characters.length - OWNER_END)).join("");
-  const start = characters.join("") || who(lease);
-  return h("span", { class: "holder" }, h("span", {}, start), h("span", {}, end));
-};
-
 const row = (lease, attributes, bars) => {
   const data = { "data-fence": lease.fence, "data-state": lease.state };
   return h("button", { class: "row", "aria-label": summary(lease), ...data, ...attributes },
-    h("span", { title: lease.owner }, holderLabel(lease), h("small", {}, modeTag(lease))),
+    h("span", {}, h("span", { class: "holder" }, who(lease)), h("small", {}, modeTag(lease))),
     bars,
     h("span", {}, lease.waitedMs === 0 ? soft("–") : durationText(lease.waitedMs)),
     h("span", {}, durationText(lease.heldMs)),
@@ -246,9 +238,10 @@ const row = (lease, attributes, bars) => {
 const details = (lease, explanation) => {
   const { end, revocation } = lease;
   const withReason = (event) =>
-    [preciseTime(event.wall_ms), eventText(event), event.reason].filter(Boolean).join(" · ");
+    [`${preciseTime(event.wall_ms)} · ${eventText(event)}`,
+      event.reason && [" · ", isolated(event.reason)]];
   const facts = {
-    Holder: [lease.owner, " ", soft(`session ${lease.session}`)],
+    Holder: [isolated(lease.owner), " ", soft(`session ${lease.session}`)],
     "Fencing token": String(lease.fence),
     Mode: modeText(lease.mode) + (lease.index === undefined ? "" : `, index ${lease.index}`),
     Queued: lease.waitedMs > 0 && preciseTime(lease.requested),
@@ -272,7 +265,8 @@ const legend = (leases, axis) => h("p", { class: "legend", "aria-hidden": "true"
     held: "currently held",
     revoke: leases.some((lease) => lease.revocation) && "revocation requested",
     break: axis.sections.length > 1 && "not to scale",
-  }).map(([name, text]) => text && h("span", {}, h("i", { class: name }), text)));
+  }).map(([name, text]) => text && h("span", {}, h("i", { class: name }), text)),
+  h("span", {}, "Times are in UTC."));
 
 /** The timeline of one lock, in the element `#timeline`. */
 export class Timeline {
@@ -318,6 +312,8 @@ export class Timeline {
     this.#keepExpandedRowVisible();
     if (this.#search && !this.#search.hasFailed) this.#continueSearch();
     else this.#render();
+    // The explanation also describes the lock's present state.
+    return this.#explain();
   }
 
   /** Loading earlier events can insert leases between the expanded row and the rows after it. */
@@ -430,19 +426,25 @@ export class Timeline {
   }
 
   async #toggle(fence) {
-    const { state, end, revocation } = this.#leases[this.#indexOf(fence)];
     this.#current = fence;
     this.#expanded = fence === this.#expanded ? undefined : fence;
     this.#explanation = [];
     this.#scrollTo(this.#end);
-    const needsExplanation = state === "lost" || (end && revocation);
-    if (this.#expanded === undefined || !needsExplanation) return;
+    await this.#explain();
+    if (this.#expanded !== fence) return;
+    $("timeline").querySelector(".details")?.scrollIntoView({ block: "nearest" });
+  }
+
+  /** Fetches the explanation for the expanded row, if its lease needs one. */
+  async #explain() {
+    const { fence, state, end, revocation } =
+      this.#leases.find((lease) => lease.fence === this.#expanded) ?? {};
+    if (state !== "lost" && !(end && revocation)) return;
 
     const explanation = await this.#source.explain(fence).catch((error) => [error.message]);
     if (this.#expanded !== fence) return;
     this.#explanation = explanation;
     this.#render();
-    $("timeline").querySelector(".details")?.scrollIntoView({ block: "nearest" });
   }
 
   /** Stops a pending explanation from being drawn into the timeline of another lock. */
@@ -481,7 +483,7 @@ export class Timeline {
       this.#hasGaps && h("p", { class: "warn" },
         "This node's history has gaps, so some leases may be missing."));
 
-    // `show` reuses elements by position, so the focused element may now show another lease.
+    // `show` reuses these elements by position, so the focused element may now show another lease.
     if (hadFocus && document.activeElement.dataset.fence !== String(current.fence)) {
       this.#focusCurrent();
     }

@@ -1,14 +1,17 @@
 // The texts that describe owners, modes, locks and events. They use the same terms as the command
 // line and `docs/concepts/glossary.md`.
 
-import { count, duration, h } from "./elements.js";
+import { count, duration, h, isolated } from "./elements.js";
 
 export const soft = (text) => h("span", { class: "soft" }, text);
 export const modeText = (mode) =>
   typeof mode === "string" ? mode : `${mode.permits} of ${mode.of} permits`;
 export const indexText = ({ index }) => index !== undefined && `index ${index}`;
-export const who = ({ owner, session }) => owner || soft(`session ${session}`);
-export const lockLink = (name) => h("a", { href: `#/lock/${encodeURIComponent(name)}` }, name);
+export const who = ({ owner, session }) => (owner ? isolated(owner) : soft(`session ${session}`));
+/** Links to a lock, and with `fence` to the explanation of why that lease ended. */
+export const lockLink = (name, fence) =>
+  h("a", { href: `#/lock/${encodeURIComponent(name)}${fence ? `?why=${fence}` : ""}` },
+    isolated(name));
 
 /** Why a lock is delayed. The wording matches `DelayCause` in `core/src/outcome.rs`. */
 export const DELAYS = {
@@ -54,28 +57,16 @@ const EVENTS = {
   revoke_requested: "Revocation requested by an operator",
   value_set: "Lease value changed",
   wait_ended: "Left the queue without the lock",
-  session_opened: "Session opened",
-  session_ended: "Session ended",
-};
-/** Why a session ended. The wording matches `SessionEndCause` in `core/src/outcome.rs`. */
-const SESSION_ENDS = {
-  closed: "closed by its client",
-  expired: "expired",
-  died: "its process died",
-  ended_by_operator: "terminated by an operator",
-  gave_up: "abandoned by its client",
-  reclaimed: "reclaimed by a later request of its owner",
 };
 export const eventText = (event) => EVENTS[event.cause ?? event.event] ?? event.event;
 export const describe = (event) => {
   const mode = event.event === "granted" && event.mode !== "exclusive" && modeText(event.mode);
-  // Why a session ended, or why a request left the queue.
-  const why = SESSION_ENDS[event.session_end_cause] ??
-    (event.session_end_cause ?? event.code)?.replaceAll("_", " ");
+  const why = event.code?.replaceAll("_", " ");
   const details = [mode, indexText(event), why, event.reason, event.value].filter(Boolean);
   return [
     eventText(event),
-    details.length > 0 && h("small", {}, details.join(" · ")),
+    details.length > 0 &&
+      h("small", {}, details.map((it, nth) => [nth > 0 && " · ", isolated(it)])),
   ];
 };
 

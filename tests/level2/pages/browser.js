@@ -23,7 +23,8 @@ exports.open = async (url, check, expected = /status of 503/) => {
   const browser = await chromium.launch({ executablePath });
   const problems = [];
   try {
-    const page = await browser.newPage({ viewport: { width: WIDE, height: HEIGHT } });
+    const viewport = { width: WIDE, height: HEIGHT };
+    const page = await browser.newPage({ viewport, timezoneId: "America/New_York" });
     page.setDefaultTimeout(TIMEOUT_MS);
     page.on("pageerror", (error) => problems.push(String(error)));
     page.on("console", (message) => {

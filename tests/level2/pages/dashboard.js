@@ -28,9 +28,9 @@ const checkLocks = async (page) => {
 
   await page.getByRole("button", { name: "Show more" }).click();
   await page.getByText("200 of 300 locks").waitFor();
-  await page.getByPlaceholder("Filter by name prefix").fill("orders/0012");
+  await page.getByLabel("Search locks and owners").fill("orders/0012");
   await page.getByText("10 matching locks").waitFor();
-  await page.getByPlaceholder("Filter by name prefix").fill("");
+  await page.getByLabel("Search locks and owners").fill("");
   // 12 requests wait, all for the same lock.
   await page.getByLabel("Only with waiters 1", { exact: true }).check();
   await page.getByText("1 matching lock", { exact: true }).waitFor();
@@ -44,7 +44,7 @@ const close = async (page, dialog) => {
 };
 
 const checkOneLock = async (page) => {
-  await page.getByRole("link", { name: "billing/close-month" }).click();
+  await page.locator("#locks-rows").getByRole("link", { name: "billing/close-month" }).click();
   const dialog = page.getByRole("dialog", { name: "billing/close-month" });
   await dialog.getByText("12 waiting").waitFor();
   await dialog.getByText("deploy-7 hangs, see ticket 4711").waitFor();
@@ -66,11 +66,12 @@ const checkOneLock = async (page) => {
 };
 
 const checkFreeLock = async (page) => {
-  await page.getByPlaceholder("Filter by name prefix").fill("counter");
-  await page.getByRole("link", { name: "counter" }).click();
+  await page.getByLabel("Search locks and owners").fill("counter");
+  await page.locator("#locks-free").getByRole("link", { name: "counter" }).click();
   const dialog = page.getByRole("dialog", { name: "counter" });
   await dialog.getByText("Released").first().waitFor();
   await close(page, dialog);
+  await page.getByLabel("Search locks and owners").fill("");
 };
 
 const checkTypedAddress = async (page) => {
@@ -92,20 +93,6 @@ const checkDotNames = async (page) => {
     assert.equal(await dialog.locator("table").count(), 0);
     await close(page, dialog);
   }
-};
-
-/** Leaves the events while the first ones wait to be shown. The page must not read more of them. */
-const checkLeftEvents = async (page) => {
-  let streams = 0;
-  page.on("request", (request) => { streams += request.url().includes("/v1/events"); });
-  const opened = page.waitForResponse("**/v1/events?*");
-  await page.getByRole("link", { name: "Events" }).click();
-  await opened;
-  await page.getByRole("link", { name: "Locks" }).click();
-  // The page reads the cluster at once, and again after a pause.
-  await page.waitForResponse("**/v1/cluster");
-  await page.waitForResponse("**/v1/cluster");
-  assert.equal(streams, 1);
 };
 
 const checkRing = async (page) => {
@@ -139,7 +126,6 @@ const checkSessions = async (page) => {
   await close(page, dialog);
 
   await row("worker-00").getByRole("link", { name: "and 57 more" }).click();
-  await page.getByPlaceholder("Filter by name prefix").fill("");
   await page.getByLabel("Only with waiters").uncheck();
   await page.getByText("60 matching locks").waitFor();
   await page.getByRole("link", { name: "Show all locks" }).click();
@@ -169,12 +155,9 @@ const checkSessionInTruncatedLists = async (page) => {
 
 const checkOtherViews = async (page) => {
   await page.getByRole("link", { name: "Events" }).click();
+  await page.getByLabel("Search locks and owners").fill("deploy-7");
   await page.locator("#events").getByText("Broken by an operator").waitFor();
-  // The 240 events of the busy lock take two rows.
-  const busy = page.locator("#events tr", { hasText: "counter" });
-  await busy.nth(1).waitFor();
-  await busy.first().getByText("120", { exact: true }).waitFor();
-  assert.equal(await busy.count(), 2);
+  assert.equal(await page.locator("#events tbody tr").count(), 2);
   await checkLayout(page, "events");
   // On a narrow screen, rings have a view of their own.
   await page.setViewportSize({ width: 400, height: 900 });
@@ -198,7 +181,6 @@ open(`${url}/`, async (page) => {
   await checkFreeLock(page);
   await checkTypedAddress(page);
   await checkDotNames(page);
-  await checkLeftEvents(page);
   await checkRing(page);
   await checkTop(page);
   await checkSessions(page);

@@ -86,7 +86,7 @@ open(`${url}/ui`, async (page) => {
   await checkSearch(page);
 
   // The page shows the node's reason, until the events can be read again.
-  const events = "**/v1/events?*";
+  const events = "**/v1/history?*";
   const detail = "lockring.example is not a known host name of this cluster";
   await page.route(events, (route) => route.fulfill({ status: 403, json: { detail } }));
   await page.getByRole("link", { name: "Events" }).click();
@@ -96,4 +96,8 @@ open(`${url}/ui`, async (page) => {
   await error.waitFor({ state: "hidden" });
 
   await checkLinks(page);
+
+  await page.getByRole("button", { name: "Log out" }).click();
+  await page.getByLabel("requires an access token").waitFor();
+  assert.equal(await page.evaluate(() => sessionStorage.length), 0);
 }, expected);

@@ -56,6 +56,14 @@ async fn dashboard_asks_for_a_token_and_reports_a_lost_connection() {
 }
 
 #[tokio::test]
+async fn dashboard_leads_from_an_owner_to_the_cause_and_shows_nothing_stale() {
+    let cluster = one_node().await;
+    let api = cluster.api(1);
+    let arguments = [api.url(), env!("CARGO_BIN_EXE_lockring"), "10000"];
+    check("dashboard_on_call.js", &arguments).await;
+}
+
+#[tokio::test]
 async fn api_documentation_shows_every_request_with_an_example() {
     let cluster = one_node().await;
     check("docs.js", &[cluster.api(1).url()]).await;
