@@ -1,13 +1,16 @@
 -- Checks fencing tokens, so that the database rejects writes from holders that have lost their
--- lock. Requires PostgreSQL 14 or later. See docs/guides/fencing-sql.md for usage.
+-- lock. Requires PostgreSQL 14 or later. See docs/guides/fencing-sql.md for usage. To upgrade an
+-- installation, run this file again.
 BEGIN;
+SET LOCAL client_min_messages = warning;
 
-CREATE SCHEMA lockring;
+CREATE SCHEMA IF NOT EXISTS lockring;
+COMMENT ON SCHEMA lockring IS 'Checks fencing tokens';
 GRANT USAGE ON SCHEMA lockring TO public;
 
 -- For each lock, the highest fencing token passed to `enter`, and the last transaction in which
 -- `enter` succeeded.
-CREATE TABLE lockring.fences (
+CREATE TABLE IF NOT EXISTS lockring.fences (
     lock text PRIMARY KEY,
     fence bigint NOT NULL,
     entered_at timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -16,13 +19,13 @@ CREATE TABLE lockring.fences (
 
 -- A single row with the highest fencing token that `prune` has deleted. For a lock that has no row
 -- in `fences`, `enter` rejects tokens below this value.
-CREATE TABLE lockring.pruned (fence bigint PRIMARY KEY);
-INSERT INTO lockring.pruned VALUES (0);
+CREATE TABLE IF NOT EXISTS lockring.pruned (fence bigint PRIMARY KEY);
+INSERT INTO lockring.pruned SELECT 0 WHERE NOT EXISTS (SELECT FROM lockring.pruned);
 
 -- Checks and records a fencing token, which allows the current transaction to write to the tables
 -- that the lock protects. Blocks while another open transaction has called `enter` for the same
 -- lock, so that an earlier holder cannot commit after a later holder has read the data.
-CREATE FUNCTION lockring.enter(lock text, fence bigint) RETURNS void
+CREATE OR REPLACE FUNCTION lockring.enter(lock text, fence bigint) RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     is_new boolean;
@@ -64,59 +67,146 @@ REVOKE EXECUTE ON FUNCTION lockring.enter FROM public;
 -- The equivalent of `enter` for ring members, with the slot's epoch as the fencing token. Epochs
 -- are not comparable with the fencing tokens of locks, so names of this form are exempt from
 -- pruning.
-CREATE FUNCTION lockring.enter_slot(ring text, slot bigint, epoch bigint) RETURNS void LANGUAGE sql
-RETURN lockring.enter(ring || '/#slot-' || slot, epoch);
+CREATE OR REPLACE FUNCTION lockring.enter_slot(ring text, slot bigint, epoch bigint) RETURNS void
+LANGUAGE sql RETURN lockring.enter(ring || '/#slot-' || slot, epoch);
 
 -- Returns the locks for which the current transaction claims to have called `enter`. Any user can
--- change this setting, so `check` verifies each claim against `fences`.
-CREATE FUNCTION lockring.entered() RETURNS text[] LANGUAGE sql STABLE
+-- change this setting, so `has_entered` verifies each claim against `fences`.
+CREATE OR REPLACE FUNCTION lockring.entered() RETURNS text[] LANGUAGE sql STABLE
 RETURN nullif(current_setting('lockring.entered', true), '')::text[];
 
--- The trigger function of protected tables. Fails unless the current transaction has called `enter`
--- for a lock whose name starts with the trigger's argument.
-CREATE FUNCTION lockring.check() RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+-- Whether the current transaction has called `enter` for a lock whose name starts with `prefix`.
+CREATE OR REPLACE FUNCTION lockring.has_entered(prefix text) RETURNS boolean
+LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     claimed text;
 BEGIN
     FOREACH claimed IN ARRAY coalesce(lockring.entered(), '{}') LOOP
-        CONTINUE WHEN NOT starts_with(claimed, TG_ARGV[0]);
+        CONTINUE WHEN NOT starts_with(claimed, prefix);
         PERFORM FROM lockring.fences WHERE lock = claimed AND entered_by = pg_current_xact_id();
         IF FOUND THEN
-            RETURN NULL;
+            RETURN true;
         END IF;
     END LOOP;
+    RETURN false;
+END $$;
+
+-- The WHEN condition of the row-level triggers. It is declared IMMUTABLE so that PostgreSQL
+-- evaluates it once per statement and table, instead of for each row. That is safe there, because
+-- the condition of a trigger is prepared anew for each execution of a statement. Do not call this
+-- function in a query, whose plan can outlive the transaction.
+CREATE OR REPLACE FUNCTION lockring.must_check_rows(prefix text) RETURNS boolean
+LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN NOT lockring.has_entered(prefix);
+END $$;
+
+-- The trigger function of protected tables. The trigger's argument is the prefix.
+CREATE OR REPLACE FUNCTION lockring.check() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF lockring.has_entered(TG_ARGV[0]) THEN
+        RETURN NULL;
+    END IF;
     RAISE EXCEPTION 'this transaction has not entered a lock %* for the table %',
         TG_ARGV[0], TG_TABLE_NAME
         USING ERRCODE = 'LR002', HINT = 'Begin it with SELECT lockring.enter(LOCK, FENCE).';
 END $$;
 
+-- The triggers that `protect` has created, without the copies that PostgreSQL makes for partitions.
+CREATE OR REPLACE VIEW lockring.triggers AS
+SELECT tgrelid::regclass AS written, tgname AS name,
+    convert_from(rtrim(tgargs, '\x00'::bytea), getdatabaseencoding()) AS prefix
+FROM pg_trigger WHERE tgfoid = 'lockring.check'::regproc AND tgparentid = 0;
+
+-- Protects a single table, without its children.
+CREATE OR REPLACE FUNCTION lockring.add_triggers(written regclass, prefix text) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+    -- The name differs for each table, because a partition also gets the triggers of its parents.
+    for_rows name := coalesce(
+        (SELECT min(name) FROM lockring.triggers AS known
+            WHERE known.written = add_triggers.written AND starts_with(name, 'lockring_rows')),
+        'lockring_rows_' || written::oid);
+    can_check_truncate boolean := current_setting('server_version_num')::int >= 160000
+        OR (SELECT relkind <> 'f' FROM pg_class WHERE oid = written);
+BEGIN
+    EXECUTE format('CREATE OR REPLACE TRIGGER lockring BEFORE INSERT OR UPDATE OR DELETE %s ON %s
+        FOR EACH STATEMENT EXECUTE FUNCTION lockring.check(%L)',
+        CASE WHEN can_check_truncate THEN 'OR TRUNCATE' END, written, prefix);
+    -- The statement-level trigger fires only for statements that name this table. A row-level
+    -- trigger also fires for statements that name a parent table, which any table can get later.
+    -- PostgreSQL copies it to all current and future partitions, until they are detached.
+    EXECUTE format('CREATE OR REPLACE TRIGGER %I AFTER INSERT OR UPDATE OR DELETE ON %s
+        FOR EACH ROW WHEN (lockring.must_check_rows(%L)) EXECUTE FUNCTION lockring.check(%3$L)',
+        for_rows, written, prefix);
+END $$;
+
 -- Protects a table, including its partitions and child tables. A transaction can then write to the
 -- table only after calling `enter` for a lock whose name starts with `prefix`.
-CREATE FUNCTION lockring.protect(written regclass, prefix text) RETURNS void
+CREATE OR REPLACE FUNCTION lockring.protect(written regclass, prefix text) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
-    EXECUTE format('CREATE OR REPLACE TRIGGER lockring
-        BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON %s
-        FOR EACH STATEMENT EXECUTE FUNCTION lockring.check(%L)', written, prefix);
-    -- The statement-level trigger fires only for statements that name this table. A row-level
-    -- trigger also fires for statements that name a parent table, and PostgreSQL copies it to all
-    -- current and future partitions.
-    IF EXISTS (SELECT FROM pg_class WHERE oid = written AND relkind = 'p'
-            UNION ALL SELECT FROM pg_inherits WHERE inhrelid = written)
-        AND NOT EXISTS (SELECT FROM pg_trigger
-            WHERE tgrelid = written AND tgname = 'lockring_rows' AND tgparentid <> 0)
-    THEN
-        EXECUTE format('CREATE OR REPLACE TRIGGER lockring_rows
-            AFTER INSERT OR UPDATE OR DELETE ON %s
-            FOR EACH ROW EXECUTE FUNCTION lockring.check(%L)', written, prefix);
-    END IF;
+    PERFORM lockring.add_triggers(written, prefix);
     PERFORM lockring.protect(inhrelid, prefix) FROM pg_inherits WHERE inhparent = written;
+END $$;
+
+-- Reverts `protect`.
+CREATE OR REPLACE FUNCTION lockring.unprotect(written regclass) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+    dropped name;
+BEGIN
+    FOR dropped IN SELECT name FROM lockring.triggers AS known
+        WHERE known.written = unprotect.written
+    LOOP
+        EXECUTE format('DROP TRIGGER %I ON %s', dropped, written);
+    END LOOP;
+    PERFORM lockring.unprotect(inhrelid) FROM pg_inherits WHERE inhparent = written;
+END $$;
+
+-- The unprotected partitions and child tables of protected tables.
+CREATE OR REPLACE VIEW lockring.new_children AS
+SELECT inhparent AS parent, inhrelid AS child, prefix
+FROM pg_inherits JOIN lockring.triggers ON written = inhparent AND name = 'lockring'
+WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = inhrelid AND tgname = 'lockring');
+
+-- Protects a table when it becomes a partition or child of a protected table. PostgreSQL itself
+-- copies no TRUNCATE trigger to a partition, and no trigger at all to a child table.
+CREATE OR REPLACE FUNCTION lockring.protect_new_children() RETURNS event_trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    PERFORM lockring.protect(child, prefix) FROM lockring.new_children
+    WHERE ARRAY[parent, child] && ARRAY(
+        SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass);
+END $$;
+
+-- The triggers use these objects with the privileges of the current user.
+GRANT SELECT ON lockring.triggers, lockring.new_children TO public;
+GRANT EXECUTE ON FUNCTION lockring.has_entered, lockring.must_check_rows, lockring.check,
+    lockring.add_triggers, lockring.protect TO public;
+
+DO $$ BEGIN
+    -- Upgrade the triggers of an existing installation.
+    PERFORM lockring.add_triggers(written, prefix) FROM lockring.triggers WHERE name = 'lockring';
+    PERFORM lockring.protect(child, prefix) FROM lockring.new_children;
+END $$;
+
+DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname = 'lockring') THEN
+        CREATE EVENT TRIGGER lockring ON ddl_command_end
+            WHEN TAG IN ('CREATE SCHEMA', 'CREATE TABLE', 'ALTER TABLE',
+                'CREATE FOREIGN TABLE', 'ALTER FOREIGN TABLE')
+            EXECUTE FUNCTION lockring.protect_new_children();
+    END IF;
+EXCEPTION WHEN insufficient_privilege THEN
+    RAISE WARNING 'this user cannot create the event trigger that protects new child tables'
+        USING HINT = 'Call lockring.protect again after you add a partition or a child table.';
 END $$;
 
 -- Deletes the rows of locks for which `enter` has not been called within `age`, and returns the
 -- number of deleted rows.
-CREATE FUNCTION lockring.prune(age interval) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION lockring.prune(age interval) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     highest bigint;
     total bigint;

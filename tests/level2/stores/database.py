@@ -145,18 +145,25 @@ class Case(unittest.TestCase):
         return future
 
 
-def main():
-    sql = (ROOT / f"docs/guides/sql/{KIND}.sql").read_text()
+def install(before: str = "") -> None:
+    """Runs the statements `before`, and then the SQL file."""
+    sql = before + (ROOT / f"docs/guides/sql/{KIND}.sql").read_text()
     if IS_POSTGRESQL:
-        sql = f"DROP SCHEMA IF EXISTS lockring, public CASCADE; CREATE SCHEMA public; {sql}"
+        db = Connection()
+        with db.driver:
+            db.run(sql)
     else:
-        drop = "SET foreign_key_checks = 0; DROP DATABASE IF EXISTS lockring"
-        sql = f"{drop}; DROP DATABASE IF EXISTS {NAME}; CREATE DATABASE {NAME};\n{sql}"
         client = [KIND, "--no-defaults", "--host=127.0.0.1", f"--port={PORT}", "--user=root"]
         subprocess.run(client, input=sql, text=True, check=True)
-    db = Connection()
+
+
+def main():
     if IS_POSTGRESQL:
-        db.run(sql)
+        install("DROP SCHEMA IF EXISTS lockring, public CASCADE; CREATE SCHEMA public;")
+    else:
+        drop = "SET foreign_key_checks = 0; DROP DATABASE IF EXISTS lockring"
+        install(f"{drop}; DROP DATABASE IF EXISTS {NAME}; CREATE DATABASE {NAME};\n")
+    db = Connection()
     db.run("CREATE TABLE invoices (id int PRIMARY KEY, total int NOT NULL)", protect("invoices"))
     db.driver.close()
     unittest.main(argv=[sys.argv[0], *sys.argv[3:]])

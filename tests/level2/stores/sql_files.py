@@ -12,6 +12,7 @@ from database import (
     Case,
     enter,
     example,
+    install,
     main,
     only_innodb,
     only_mariadb,
@@ -133,14 +134,81 @@ class WaysAroundPostgresql(Case):
         )
         self.assert_protected("INSERT INTO first VALUES (1)", "TRUNCATE first")
         self.assert_protected("INSERT INTO second VALUES (2)", "INSERT INTO years VALUES (2)")
-        self.db.run("TRUNCATE second", protect("years"))
         self.assert_protected("TRUNCATE second")
+
+    def test_tables_stay_protected_when_they_are_attached_or_detached(self) -> None:
+        self.db.run(
+            "CREATE TABLE days (day int) PARTITION BY LIST (day)",
+            "CREATE TABLE archive (day int) PARTITION BY LIST (day)",
+            "CREATE TABLE monday (day int)",
+            protect("days"),
+            "ALTER TABLE days ATTACH PARTITION monday FOR VALUES IN (1)",
+        )
+        own = ["INSERT INTO monday VALUES (1)", "TRUNCATE monday"]
+        self.assert_protected(*own)
+        self.db.run("ALTER TABLE days DETACH PARTITION monday")
+        self.assert_protected(*own)
+        self.db.run("ALTER TABLE archive ATTACH PARTITION monday FOR VALUES IN (1)")
+        self.assert_protected("INSERT INTO archive VALUES (1)")
+        self.db.run(
+            "ALTER TABLE archive DETACH PARTITION monday",
+            "ALTER TABLE days ATTACH PARTITION monday FOR VALUES IN (1)",
+            "ALTER TABLE archive ATTACH PARTITION days DEFAULT",
+        )
+        self.assert_protected("INSERT INTO archive VALUES (1)", "TRUNCATE archive")
+
+    def test_cached_plan_does_not_remember_enter(self) -> None:
+        self.db.run(
+            "CREATE TABLE weeks (week int) PARTITION BY LIST (week)",
+            "CREATE TABLE any_week PARTITION OF weeks DEFAULT",
+            protect("any_week"),
+            "CREATE PROCEDURE add_week() LANGUAGE plpgsql"
+            " AS 'BEGIN INSERT INTO weeks VALUES (1); END'",
+        )
+        for _ in range(10):
+            self.assert_protected("CALL add_week()")
+
+    def test_rows_of_a_statement_are_not_checked_one_by_one(self) -> None:
+        self.db.run(
+            "CREATE TABLE hours (hour int) PARTITION BY LIST (hour)",
+            "CREATE TABLE any_hour PARTITION OF hours DEFAULT",
+            protect("hours"),
+        )
+        self.db.run("SET track_functions = 'pl'", "BEGIN", enter("invoices/7", 34))
+        self.db.run("INSERT INTO hours SELECT generate_series(1, 1000)")
+        calls = "SELECT calls FROM pg_stat_xact_user_functions WHERE funcname = 'has_entered'"
+        self.assertLess(self.db.run(calls), 10)
+
+    def test_unprotect_covers_partitions(self) -> None:
+        self.db.run(
+            "CREATE TABLE months (month int) PARTITION BY LIST (month)",
+            "CREATE TABLE any_month PARTITION OF months DEFAULT",
+            protect("months"),
+            "SELECT lockring.unprotect('months')",
+            "INSERT INTO months VALUES (1); INSERT INTO any_month VALUES (2)",
+        )
+        self.assertEqual(self.db.run("SELECT count(*) FROM months"), 2)
+
+    def test_upgrade_replaces_the_triggers_of_an_earlier_version(self) -> None:
+        check = "EXECUTE FUNCTION lockring.check('invoices/')"
+        self.db.run(
+            "DROP EVENT TRIGGER lockring",
+            "CREATE TABLE ages (age int) PARTITION BY LIST (age)",
+            f"CREATE TRIGGER lockring BEFORE INSERT ON ages FOR EACH STATEMENT {check}",
+            f"CREATE TRIGGER lockring_rows AFTER INSERT ON ages FOR EACH ROW {check}",
+            "CREATE TABLE any_age PARTITION OF ages DEFAULT",
+        )
+        # Without the event trigger, the rows of a new partition are still checked.
+        self.assert_protected("INSERT INTO any_age VALUES (1)")
+        install()
+        self.assert_protected("INSERT INTO any_age VALUES (1)", "TRUNCATE any_age")
+        slow = "SELECT count(*) FROM pg_trigger WHERE tgname ^@ 'lockring_rows' AND tgqual IS NULL"
+        self.assertEqual(self.db.run(slow), 0)
 
     def test_children_are_protected(self):
         self.db.run("CREATE TABLE bills (id int)", "CREATE TABLE paid () INHERITS (bills)")
         self.db.run(protect("bills"), "CREATE TABLE late () INHERITS (paid)")
         self.assert_protected("INSERT INTO paid VALUES (1)")
-        self.db.run("INSERT INTO late VALUES (1)", protect("bills"))
         self.assert_protected("INSERT INTO late VALUES (1)")
 
     def test_child_is_protected_from_writes_to_its_parent(self):
