@@ -1,12 +1,12 @@
 -- Checks fencing tokens, so that the database rejects writes from holders that have lost their
 -- lock. Requires MySQL 8.4. See docs/guides/fencing-sql.md for usage.
-CREATE DATABASE lockring CHARACTER SET utf8mb4 COLLATE utf8mb4_0900_bin;
+CREATE DATABASE IF NOT EXISTS lockring CHARACTER SET utf8mb4 COLLATE utf8mb4_0900_bin;
 USE lockring;
 
 -- For each lock, the highest fencing token passed to `enter`. `entered_by` is a random ID of the
 -- last transaction in which `enter` succeeded. If it is NULL, the row's fencing token has not been
 -- compared with `pruned` yet.
-CREATE TABLE fences (
+CREATE TABLE IF NOT EXISTS fences (
     name VARCHAR(512) PRIMARY KEY,
     fence BIGINT NOT NULL,
     entered_at DATETIME(6) NOT NULL,
@@ -15,15 +15,15 @@ CREATE TABLE fences (
 
 -- A single row with the highest fencing token that `prune` has deleted. For a lock that has no row
 -- in `fences`, `enter` rejects tokens below this value.
-CREATE TABLE pruned (id BOOL PRIMARY KEY, fence BIGINT NOT NULL) ENGINE = InnoDB;
-INSERT INTO pruned VALUES (TRUE, 0);
+CREATE TABLE IF NOT EXISTS pruned (id BOOL PRIMARY KEY, fence BIGINT NOT NULL) ENGINE = InnoDB;
+INSERT INTO pruned VALUES (TRUE, 0) ON DUPLICATE KEY UPDATE id = id;
 
 DELIMITER //
 
 -- Resets the session variables if they belong to an earlier transaction, or if the Performance
 -- Schema does not identify the current one. Session variables outlive a transaction, for example
 -- when a pool reuses the connection.
-CREATE PROCEDURE forget_earlier_transaction()
+CREATE PROCEDURE IF NOT EXISTS forget_earlier_transaction()
 BEGIN
     DECLARE number BIGINT UNSIGNED;
     SELECT MAX(event_id) INTO number FROM performance_schema.events_transactions_current
@@ -38,7 +38,7 @@ END //
 -- Checks and records a fencing token, which allows the current transaction to write to the tables
 -- that the lock protects. Blocks while another open transaction has called `enter` for the same
 -- lock, so that an earlier holder cannot commit after a later holder has read the data.
-CREATE PROCEDURE enter(entered VARCHAR(512), new_fence BIGINT)
+CREATE PROCEDURE IF NOT EXISTS enter(entered VARCHAR(512), new_fence BIGINT)
 BEGIN
     DECLARE highest, highest_pruned, visible_pruned BIGINT;
     DECLARE latest, visible BINARY(16);
@@ -82,13 +82,13 @@ END //
 -- The equivalent of `enter` for ring members, with the slot's epoch as the fencing token. Epochs
 -- are not comparable with the fencing tokens of locks, so names of this form are exempt from
 -- pruning.
-CREATE PROCEDURE enter_slot(ring VARCHAR(500), slot INT, epoch BIGINT)
+CREATE PROCEDURE IF NOT EXISTS enter_slot(ring VARCHAR(500), slot INT, epoch BIGINT)
     CALL enter(CONCAT(ring, '/#slot-', slot), epoch) //
 
 -- Called by the triggers of a protected table. Fails unless the current transaction has called
 -- `enter` for a lock whose name starts with `prefix`. There is no `protect` procedure, because
 -- MySQL procedures cannot create triggers.
-CREATE PROCEDURE `check`(prefix VARCHAR(512))
+CREATE PROCEDURE IF NOT EXISTS `check`(prefix VARCHAR(512))
 search: BEGIN
     DECLARE nth INT DEFAULT 0;
     DECLARE claimed VARCHAR(512);
@@ -113,7 +113,7 @@ END //
 -- Deletes the rows of locks for which `enter` has not been called within `age_seconds`, and returns
 -- the number of deleted rows. Works in small batches, because each of its transactions blocks
 -- `enter` for all locks that have no row.
-CREATE PROCEDURE prune(age_seconds BIGINT) SQL SECURITY INVOKER
+CREATE PROCEDURE IF NOT EXISTS prune(age_seconds BIGINT) SQL SECURITY INVOKER
 BEGIN
     DECLARE oldest DATETIME(6) DEFAULT UTC_TIMESTAMP(6) - INTERVAL age_seconds SECOND;
     DECLARE last_name VARCHAR(512) DEFAULT '';

@@ -1,13 +1,16 @@
 """What the SQL files of `docs/guides/sql` refuse, and the limits that the page names."""
 
+import re
 from contextlib import nullcontext
 from types import SimpleNamespace
 
 from database import (
     CALL,
     IS_POSTGRESQL,
+    KIND,
     LATER_HOLDER,
     NOT_ENTERED,
+    PAGE,
     STALE_SNAPSHOT,
     Case,
     enter,
@@ -71,6 +74,59 @@ class Transactions(Case):
             self.assertEqual(self.db.run("SELECT timeout FROM lockring.fences"), used)
             self.assertEqual(self.db.run("SHOW lock_timeout"), own)
             self.db.run("ROLLBACK")
+
+
+class Installation(Case):
+    def test_names_that_differ_in_case_or_trailing_spaces_are_different_locks(self) -> None:
+        names = ["a", "a ", "a  ", "A", "b ", "b"]
+        self.db.run(*(enter(name, 100 - index) for index, name in enumerate(names)))
+        self.assertEqual(self.db.run("SELECT count(*) FROM lockring.fences"), len(names))
+
+    def test_running_the_file_again_keeps_tokens_and_protection(self) -> None:
+        self.db.run(enter("invoices/1", 20), prune(-60), enter("invoices/7", 34))
+        install()
+        for name, fence in [("invoices/1", 19), ("invoices/7", 33)]:
+            with self.refused(LATER_HOLDER):
+                self.db.run(enter(name, fence))
+        with self.refused(NOT_ENTERED):
+            self.db.run(WRITE)
+        self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
+
+    def test_table_is_unprotected_as_the_page_says(self) -> None:
+        pattern = r"SELECT lockring.unprotect.*" if IS_POSTGRESQL else r"DROP TRIGGER .*"
+        statements = re.findall(pattern, PAGE)
+        self.db.run(*(map(str.lower, statements) if KIND == "mysql" else statements))
+        self.db.run(WRITE, protect("invoices"))
+        with self.refused(NOT_ENTERED):
+            self.db.run(WRITE)
+
+    @only_mariadb
+    def test_upgrade_keeps_a_shared_token_for_each_of_its_names(self) -> None:
+        self.db.run(
+            "ALTER TABLE lockring.fences MODIFY name VARCHAR(512) COLLATE utf8mb4_bin",
+            "INSERT INTO lockring.fences VALUES ('a ', 34, NOW(), 0), ('b', 34, NOW(), 0)",
+            "SET @lockring_checked = _utf8mb4'earlier' COLLATE utf8mb4_bin",
+        )
+        install()
+        for name in ["a", "a ", "a  ", "b", "b "] * 2:
+            with self.subTest(name), self.refused(LATER_HOLDER):
+                self.db.run(enter(name, 33))
+        self.db.run(enter("b", 100), enter("b  ", 34))
+        self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
+
+    @only_mariadb
+    def test_enter_with_autocommit_leaves_no_probe(self) -> None:
+        count = "SELECT count(*) FROM lockring.probes FOR SYSTEM_TIME ALL"
+        before = self.db.run(count)
+        self.assertEqual(self.db.run(enter("invoices/7", 34), count), before)
+
+    @only_mariadb
+    def test_probe_of_an_interrupted_call_does_not_break_the_connection(self) -> None:
+        self.db.run("INSERT INTO lockring.probes (connection) VALUES (CONNECTION_ID())")
+        self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
+        with self.refused(NOT_ENTERED):
+            self.db.run(WRITE)
+        self.assertEqual(self.total(), 1)
 
 
 class Snapshots(Case):
