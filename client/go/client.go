@@ -23,6 +23,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -82,6 +83,13 @@ func (c Config) Format(state fmt.State, verb rune) {
 
 // LogValue implements [slog.LogValuer]. It hides the secrets in the configuration.
 func (c Config) LogValue() slog.Value { return slog.AnyValue(c.redacted()) }
+
+// MarshalJSON implements [json.Marshaler]. It hides the secrets in the configuration and omits TLS
+// and Logger, so the result is suitable for logs, but not for storing a configuration.
+func (c Config) MarshalJSON() ([]byte, error) {
+	c.TLS, c.Logger = nil, nil
+	return json.Marshal(c.redacted())
+}
 
 // printedConfig is a Config without its methods.
 type printedConfig Config

@@ -70,7 +70,7 @@ func newCluster(config Config) (*cluster, error) {
 	}
 	c := &cluster{token: token, logger: config.Logger}
 	for endpoint := range strings.SplitSeq(cmp.Or(config.Endpoints, defaultEndpoints), ",") {
-		endpoint, err := withScheme(strings.TrimSpace(endpoint), config)
+		endpoint, err := withScheme(clean(endpoint), config)
 		if err != nil {
 			return nil, err
 		}

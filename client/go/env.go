@@ -43,14 +43,14 @@ func ConfigFromEnv() (Config, error) {
 	}
 	return Config{
 		Endpoints: endpoints,
-		Token:     os.Getenv("LOCKRING_TOKEN"),
-		TokenFile: os.Getenv("LOCKRING_TOKEN_FILE"),
+		Token:     getenv("LOCKRING_TOKEN"),
+		TokenFile: getenv("LOCKRING_TOKEN_FILE"),
 		TLS:       tlsConfig,
 	}, nil
 }
 
 func endpointsFromEnv(tlsConfig *tls.Config) (string, error) {
-	list := cmp.Or(os.Getenv("LOCKRING_ENDPOINTS"), defaultEndpoints)
+	list := cmp.Or(getenv("LOCKRING_ENDPOINTS"), defaultEndpoints)
 	if strings.ContainsAny(list, secretMarkers) {
 		return "", errSecretInEndpoint
 	}
@@ -70,9 +70,9 @@ func endpointsFromEnv(tlsConfig *tls.Config) (string, error) {
 // tlsFromEnv builds the TLS configuration from the environment. It returns nil if none of the TLS
 // variables is set.
 func tlsFromEnv() (*tls.Config, error) {
-	caFile := os.Getenv("LOCKRING_CACERT")
-	certFile := os.Getenv("LOCKRING_CERT")
-	keyFile := os.Getenv("LOCKRING_KEY")
+	caFile := getenv("LOCKRING_CACERT")
+	certFile := getenv("LOCKRING_CERT")
+	keyFile := getenv("LOCKRING_KEY")
 	if (certFile == "") != (keyFile == "") {
 		return nil, errors.New("LOCKRING_CERT and LOCKRING_KEY must be set together")
 	}
@@ -82,7 +82,7 @@ func tlsFromEnv() (*tls.Config, error) {
 
 	config := new(tls.Config)
 	if caFile != "" {
-		ca, err := os.ReadFile(caFile)
+		ca, err := readPEM(caFile)
 		if err != nil {
 			return nil, fmt.Errorf("LOCKRING_CACERT: %w", err)
 		}
@@ -130,7 +130,15 @@ func (p *keyPair) get(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 }
 
 func (p *keyPair) load() error {
-	certificate, err := tls.LoadX509KeyPair(p.certFile, p.keyFile)
+	chain, err := readPEM(p.certFile)
+	if err != nil {
+		return err
+	}
+	key, err := readPEM(p.keyFile)
+	if err != nil {
+		return err
+	}
+	certificate, err := tls.X509KeyPair(chain, key)
 	if err == nil {
 		p.last.Store(&certificate)
 	}

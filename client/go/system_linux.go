@@ -221,6 +221,7 @@ func lockLivenessFile(file *os.File) (firstLine string, err error) {
 // directory with this name in /dev/shm.
 func livenessDirectory() (string, error) {
 	directory, isSet := os.LookupEnv("LOCKRING_LIFE_DIR")
+	directory = clean(directory)
 	if !isSet {
 		directory = fmt.Sprintf("/dev/shm/lockring-%d", os.Geteuid())
 	}

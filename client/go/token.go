@@ -56,7 +56,7 @@ func (t *token) get() string {
 }
 
 func (t *token) set(text string) error {
-	text = strings.TrimSpace(text)
+	text = clean(text)
 	if text == "" || strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return errors.New("the access token must be non-empty and contain only visible " +
 			"ASCII characters")

@@ -2,10 +2,11 @@
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { resolve } from "node:path";
-import { createSecureContext, type SecureContext, type SecureContextOptions } from "node:tls";
+import { createSecureContext, type SecureContext } from "node:tls";
 
 import type { ClientOptions } from "./options.js";
 import { readSecret } from "./secrets.js";
+import { clean } from "./text.js";
 
 /** Returns the TLS context to use for a new connection. */
 export type Certificates = () => SecureContext;
@@ -22,8 +23,12 @@ export function certificateSource(options: ClientOptions): Certificates | undefi
 }
 
 /** Creates a context in which an intermediate certificate can be the only CA. */
-function createContext(options: SecureContextOptions): SecureContext {
-  return createSecureContext({ ...options, allowPartialTrustChain: true });
+function createContext(pems: Pick<ClientOptions, "ca" | "cert" | "key">): SecureContext {
+  // Node.js also accepts arrays. The newline keeps a blank CA from selecting the default CAs.
+  const [ca, cert, key] = [pems.ca, pems.cert, pems.key].map((pem) =>
+    pem && !Array.isArray(pem) ? `${clean(pem)}\n` : pem,
+  );
+  return createSecureContext({ ca, cert, key, allowPartialTrustChain: true });
 }
 
 function followFiles(ca: ClientOptions["ca"], certFile: string, keyFile: string): Certificates {

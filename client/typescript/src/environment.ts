@@ -4,6 +4,7 @@ import fs from "node:fs";
 
 import type { ClientOptions } from "./options.js";
 import { rejectSecrets } from "./secrets.js";
+import { variable } from "./text.js";
 
 /** The endpoints of the local cluster that `lockring dev` starts. */
 export const DEFAULT_ENDPOINTS =
@@ -11,13 +12,13 @@ export const DEFAULT_ENDPOINTS =
 
 export function readEnvironment(): { endpoints: string[]; options: ClientOptions } {
   const ca = readFile("LOCKRING_CACERT");
-  const certFile = read("LOCKRING_CERT");
-  const keyFile = read("LOCKRING_KEY");
+  const certFile = variable("LOCKRING_CERT");
+  const keyFile = variable("LOCKRING_KEY");
   if (Boolean(certFile) !== Boolean(keyFile)) {
     throw new TypeError("LOCKRING_CERT and LOCKRING_KEY must be set together");
   }
-  const token = read("LOCKRING_TOKEN");
-  const tokenFile = read("LOCKRING_TOKEN_FILE");
+  const token = variable("LOCKRING_TOKEN");
+  const tokenFile = variable("LOCKRING_TOKEN_FILE");
   const withScheme = (endpoint: string): string => {
     if (endpoint.includes("://")) return endpoint;
     if (ca || certFile) return `https://${endpoint}`;
@@ -28,7 +29,7 @@ export function readEnvironment(): { endpoints: string[]; options: ClientOptions
         "access token unencrypted",
     );
   };
-  const list = read("LOCKRING_ENDPOINTS") ?? DEFAULT_ENDPOINTS;
+  const list = variable("LOCKRING_ENDPOINTS") ?? DEFAULT_ENDPOINTS;
   rejectSecrets(list);
   const endpoints = list.split(/[,\s]/).filter(Boolean).map(withScheme);
   return { endpoints, options: { token, tokenFile, ca, certFile, keyFile } };
@@ -38,12 +39,7 @@ function isLoopback(url: string): boolean {
   return URL.canParse(url) && /^(localhost|127(\.\d+){3}|\[::1\])$/.test(new URL(url).hostname);
 }
 
-/** Reads an environment variable. An empty variable is treated as unset. */
-function read(variable: string): string | undefined {
-  return process.env[variable] || undefined;
-}
-
-function readFile(variable: string): Buffer | undefined {
-  const path = read(variable);
+function readFile(name: string): Buffer | undefined {
+  const path = variable(name);
   return path ? fs.readFileSync(path) : undefined;
 }

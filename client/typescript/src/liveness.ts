@@ -22,6 +22,7 @@ import { type Cluster, isRefused } from "./cluster.js";
 import { isWriterAlive, processLine } from "./process.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 import { sleep } from "./waiting.js";
+import { clean } from "./text.js";
 
 /**
  * How long a file without sessions is kept. The limit ensures that a client that is never closed
@@ -235,7 +236,7 @@ async function flock(descriptor: number): Promise<boolean> {
  */
 function directory(): string {
   const user = process.geteuid?.();
-  const path = process.env.LOCKRING_LIFE_DIR ?? `/dev/shm/lockring-${user}`;
+  const path = clean(process.env.LOCKRING_LIFE_DIR ?? `/dev/shm/lockring-${user}`);
   if (process.platform !== "linux" || path === "")
     throw new Error("liveness files are disabled or not supported on this system");
   fs.mkdirSync(path, { recursive: true, mode: 0o700 });

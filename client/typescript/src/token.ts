@@ -3,6 +3,7 @@
 import { resolve } from "node:path";
 
 import { readSecret } from "./secrets.js";
+import { clean } from "./text.js";
 
 /**
  * Returns a function that provides the current access token, if any. A token file is read again on
@@ -29,7 +30,7 @@ export function tokenSource(token?: string, file?: string): () => string | undef
 }
 
 function parse(text: string): string {
-  const token = text.trim();
+  const token = clean(text);
   if (/^[!-~]+$/.test(token)) return token;
   throw new TypeError(
     "the access token must be non-empty and contain only visible ASCII characters",

@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Iterator, Optional
 
+from ._text import clean
+
 try:
     import fcntl
 except ImportError:  # Windows
@@ -37,6 +39,7 @@ _PF_EXITING = 0x4
 def directory() -> Path:
     """Returns the directory for liveness files. Raises `OSError` if it cannot be used."""
     parent = os.environ.get("LOCKRING_LIFE_DIR")
+    parent = parent and clean(parent)
     if fcntl is None or parent == "" or not os.path.isdir("/dev/shm"):
         raise OSError("liveness files are disabled or not supported on this system")
     user = os.geteuid()

@@ -11,6 +11,7 @@ from typing import Any, Optional, Union
 from urllib.parse import urlsplit
 
 from ._durations import check_timeout
+from ._text import clean, cleaned_file, read_text, variable
 
 File = Union[str, "os.PathLike[str]"]
 #: The endpoints of `lockring dev`.
@@ -51,14 +52,19 @@ class Tls:
         # Prefer the file, because `cadata` does not support "TRUSTED CERTIFICATE" blocks. Fall back
         # to the contents that were read at startup, because the file may have been temporary.
         if self._cafile and self._cafile.is_file():
-            context = ssl.create_default_context(cafile=self._cafile)
+            with cleaned_file(self._cafile) as cafile:
+                context = ssl.create_default_context(cafile=cafile)
         else:
             context = ssl.create_default_context(cadata=self._ca)
         # Accept the same certificates as the nodes, such as a CA without `keyUsage`.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
         if self._certfile is not None:
-            context.load_cert_chain(self._certfile, self._keyfile, password)
+            with (
+                cleaned_file(self._certfile) as certfile,
+                cleaned_file(self._keyfile or self._certfile) as keyfile,
+            ):
+                context.load_cert_chain(certfile, keyfile, password)
         return context
 
 
@@ -77,7 +83,7 @@ class Settings:
     ) -> None:
         urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         _reject_secrets(urls)
-        self.urls = [_checked_url(url.strip().rstrip("/")) for url in urls]
+        self.urls = [_checked_url(clean(url).rstrip("/")) for url in urls]
         if not self.urls:
             raise ValueError("at least one endpoint is required")
 
@@ -107,34 +113,30 @@ class Settings:
 
     def _read_token(self) -> None:
         if self._token_file is not None:
-            with open(self._token_file, encoding="latin-1") as file:
-                self._set_token(file.read())
+            self._set_token(read_text(self._token_file))
 
     def _set_token(self, token: str) -> None:
-        if not re.fullmatch("[!-~]+", token.strip()):
+        token = clean(token)
+        if not re.fullmatch("[!-~]+", token):
             raise ValueError(
                 "the access token must be non-empty and contain only visible ASCII characters"
             )
-        self.headers["authorization"] = f"Bearer {token.strip()}"
+        self.headers["authorization"] = f"Bearer {token}"
 
 
 def read_environment() -> dict[str, Any]:
     """Returns the arguments for `Client` that the `LOCKRING_*` environment variables specify."""
-
-    def read(variable: str) -> Optional[str]:
-        return os.environ.get(variable) or None
-
-    cafile = read("LOCKRING_CACERT")
-    certfile = read("LOCKRING_CERT")
-    keyfile = read("LOCKRING_KEY")
+    cafile = variable("LOCKRING_CACERT")
+    certfile = variable("LOCKRING_CERT")
+    keyfile = variable("LOCKRING_KEY")
     if bool(certfile) != bool(keyfile):
         raise ValueError("LOCKRING_CERT and LOCKRING_KEY must be set together")
 
     has_tls = bool(cafile or certfile)
     scheme = "https://" if has_tls else "http://"
-    urls = (read("LOCKRING_ENDPOINTS") or DEFAULT_ENDPOINTS).replace(",", " ").split()
+    urls = (variable("LOCKRING_ENDPOINTS") or DEFAULT_ENDPOINTS).replace(",", " ").split()
     _reject_secrets(urls)
-    has_token = bool(read("LOCKRING_TOKEN") or read("LOCKRING_TOKEN_FILE"))
+    has_token = bool(variable("LOCKRING_TOKEN") or variable("LOCKRING_TOKEN_FILE"))
     for url in urls:
         if has_tls and url.startswith("http://"):
             raise ValueError(
@@ -148,8 +150,8 @@ def read_environment() -> dict[str, Any]:
 
     return {
         "endpoints": [url if "://" in url else scheme + url for url in urls],
-        "token": read("LOCKRING_TOKEN"),
-        "token_file": read("LOCKRING_TOKEN_FILE"),
+        "token": variable("LOCKRING_TOKEN"),
+        "token_file": variable("LOCKRING_TOKEN_FILE"),
         "cafile": cafile,
         "certfile": certfile,
         "keyfile": keyfile,
@@ -183,7 +185,7 @@ def _is_loopback(url: str) -> bool:
 
 def _read_ca(file: File) -> str:
     # `ssl` accepts only ASCII, but the comments in a CA bundle can contain other characters.
-    text = Path(file).read_text(encoding="ascii", errors="ignore")
+    text = read_text(Path(file)).encode("ascii", errors="ignore").decode()
     # Given an empty string, `ssl` would trust the system's root certificates.
     if not text:
         raise ValueError(f"{file} contains no certificate in PEM format")

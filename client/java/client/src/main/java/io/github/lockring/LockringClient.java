@@ -280,6 +280,7 @@ public final class LockringClient implements AutoCloseable {
       Function<String, Optional<String>> read =
           name ->
               Optional.ofNullable(variables.get("LOCKRING_" + name))
+                  .map(Text::clean)
                   .filter(value -> !value.isEmpty());
       if (read.apply("TOKEN").isPresent() && read.apply("TOKEN_FILE").isPresent()) {
         throw new IllegalArgumentException(
@@ -369,8 +370,9 @@ public final class LockringClient implements AutoCloseable {
       var context = tls == null ? defaultTls() : tls;
       var nodes =
           Stream.of(endpoints.split(","))
-              .filter(endpoint -> !endpoint.isBlank())
-              .map(endpoint -> new Node(url(endpoint.strip()), context))
+              .map(Text::clean)
+              .filter(endpoint -> !endpoint.isEmpty())
+              .map(endpoint -> new Node(url(endpoint), context))
               .toList();
       if (nodes.isEmpty()) {
         throw new IllegalArgumentException("at least one endpoint is required");

@@ -3,7 +3,6 @@ package io.github.lockring;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
-import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyFactory;
@@ -15,7 +14,6 @@ import java.security.cert.Certificate;
 import java.security.cert.CertificateFactory;
 import java.security.interfaces.RSAKey;
 import java.security.spec.PKCS8EncodedKeySpec;
-import java.util.Arrays;
 import java.util.Base64;
 import java.util.function.Supplier;
 import java.util.regex.Pattern;
@@ -55,7 +53,7 @@ record Pem(Path ca, Path certificate, Path key) {
    */
   private final class Reloader implements Supplier<SSLContext> {
     private final TrustManager[] roots;
-    private byte[] lastCertificate;
+    private String lastCertificate;
     private String lastKey;
     private SSLContext context;
 
@@ -77,11 +75,9 @@ record Pem(Path ca, Path certificate, Path key) {
 
     private void load() throws IOException, GeneralSecurityException {
       // The file of the certificate can also contain the key.
-      byte[] newCertificate =
-          Token.readSecret("the file in LOCKRING_CERT", certificate)
-              .getBytes(StandardCharsets.UTF_8);
+      String newCertificate = Token.readSecret("the file in LOCKRING_CERT", certificate);
       String newKey = Token.readSecret("the file in LOCKRING_KEY", key);
-      if (Arrays.equals(newCertificate, lastCertificate) && newKey.equals(lastKey)) {
+      if (newCertificate.equals(lastCertificate) && newKey.equals(lastKey)) {
         return;
       }
 
@@ -100,7 +96,7 @@ record Pem(Path ca, Path certificate, Path key) {
 
   private static TrustManager[] roots(Path file) throws IOException, GeneralSecurityException {
     var store = emptyStore();
-    for (var certificate : certificates(file, Files.readAllBytes(file))) {
+    for (var certificate : certificates(file, Text.read(file))) {
       store.setCertificateEntry("root-" + store.size(), certificate);
     }
     var factory = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
@@ -147,9 +143,9 @@ record Pem(Path ca, Path certificate, Path key) {
     return signature.verify(signed);
   }
 
-  private static Certificate[] certificates(Path file, byte[] content)
+  private static Certificate[] certificates(Path file, String text)
       throws IOException, GeneralSecurityException {
-    try (var input = new ByteArrayInputStream(content)) {
+    try (var input = new ByteArrayInputStream(text.getBytes(StandardCharsets.UTF_8))) {
       var all = CertificateFactory.getInstance("X.509").generateCertificates(input);
       if (all.isEmpty()) {
         throw new IOException(file + " contains no certificate in PEM format");

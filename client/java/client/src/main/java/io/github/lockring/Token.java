@@ -1,7 +1,6 @@
 package io.github.lockring;
 
 import java.io.IOException;
-import java.nio.file.Files;
 import java.nio.file.Path;
 
 /** An access token, either given as a string or read from a file for each request. */
@@ -29,7 +28,7 @@ final class Token {
   /** Reads a file. An error omits the path, which by mistake may be the secret itself. */
   static String readSecret(String what, Path file) throws IOException {
     try {
-      return Files.readString(file);
+      return Text.read(file);
     } catch (IOException e) {
       throw new IOException("cannot read " + what + ": " + e.getClass().getSimpleName());
     }
@@ -38,7 +37,7 @@ final class Token {
   String get() {
     if (file != null) {
       try {
-        last = checked(Files.readString(file));
+        last = checked(Text.read(file));
       } catch (IOException | IllegalArgumentException e) {
         // The file can be missing or empty while it is being replaced. Keep using the last token.
       }
@@ -47,7 +46,7 @@ final class Token {
   }
 
   private static String checked(String text) {
-    String token = text.strip();
+    String token = Text.clean(text);
     if (token.isEmpty() || token.chars().anyMatch(c -> c <= ' ' || c > '~')) {
       throw new IllegalArgumentException(
           "the access token must be non-empty and contain only visible ASCII characters");
