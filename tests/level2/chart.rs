@@ -1,5 +1,4 @@
-//! The admin script of the Helm chart reads the table of `lockring cluster status`, which may
-//! change in any version.
+//! The admin script of the Helm chart reads the output of `lockring cluster status --json`.
 
 use std::time::Duration;
 
@@ -8,11 +7,11 @@ use serde_json::json;
 
 use crate::support::three_nodes;
 
-/// What a function of the script reads in the table of this node.
-fn read_table(url: &str, call: &str) -> String {
+/// What a function of the script reads in the status of this node.
+fn read_status(url: &str, call: &str) -> String {
     let script = format!(
-        r#"eval "$(grep '^table_' cluster/chart/admin)"
-        "$0" cluster status --endpoints {url} | {call}"#
+        r#"eval "$(sed -n '/^json_nodes/,/^$/p' cluster/chart/admin)"
+        "$0" cluster status --json --endpoints {url} | {call}"#
     );
     let output = isolated_command("bash")
         .args(["-c", &script, env!("CARGO_BIN_EXE_lockring")])
@@ -22,10 +21,10 @@ fn read_table(url: &str, call: &str) -> String {
 }
 
 #[tokio::test]
-async fn admin_script_reads_the_table_of_the_status() {
+async fn admin_script_reads_the_status() {
     let mut cluster = three_nodes().await;
     let api = cluster.api(1);
-    // After these entries, no other column has the same number as the index.
+    // After these entries, no other field has the same number as the index.
     for _ in 0..5 {
         api.post("/v1/sessions", json!({})).await.unwrap();
     }
@@ -36,12 +35,12 @@ async fn admin_script_reads_the_table_of_the_status() {
             let status = api.get("/v1/cluster").await.ok()?.body;
             let index = status["nodes"][0]["matched"].to_string();
             let calls = [
-                "table_ids",
-                "table_voters_up",
-                "table_log_index 1",
-                "table_log_index 3",
+                "json_ids",
+                "json_voters_up",
+                "json_log_index 1",
+                "json_log_index 3",
             ];
-            let read = calls.map(|call| read_table(api.url(), call));
+            let read = calls.map(|call| read_status(api.url(), call));
             println!("{read:?}");
             (read == ["1 2 3", voters_up, &index, ""]).then_some(())
         };
