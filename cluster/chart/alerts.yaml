@@ -10,6 +10,17 @@ groups:
           summary: "Prometheus cannot scrape lockring node {{ $labels.instance }}"
           action: "Check that the node is running and reachable. If its disk or host is lost, replace the node."
           runbook_url: https://lockring.github.io/lockring/docs/operations/alerts.html#lockringnodedown
+      # A pod without an IP address is no scrape target, so it has no `up` series. If no node reports
+      # the size of the cluster, the number of targets in the last hour takes its place.
+      - alert: LockringNodeMissing
+        expr: >-
+          absent(up{job="lockring"}) or count(up{job="lockring"}) <
+          (max(lockring_members{job="lockring"}) or max_over_time(count(up{job="lockring"})[1h:1m]))
+        for: 5m
+        annotations:
+          summary: "Some or all lockring nodes are not among the scrape targets of Prometheus"
+          action: "Look for pods that are Pending or missing. If all nodes are running, check the scrape configuration."
+          runbook_url: https://lockring.github.io/lockring/docs/operations/alerts.html#lockringnodemissing
       - alert: LockringNodeNotReady
         expr: lockring_ready{job="lockring"} == 0
         for: 2m
@@ -64,7 +75,7 @@ groups:
           action: "Read the node's log and free disk space if necessary. The history restarts automatically. Locks are not affected."
           runbook_url: https://lockring.github.io/lockring/docs/operations/alerts.html#lockringhistorystopped
       - alert: LockringManyElections
-        expr: changes(lockring_term{job="lockring"}[10m]) > 5
+        expr: lockring_term{job="lockring"} - min_over_time((lockring_term{job="lockring"} > 0)[10m:1m]) > 5
         annotations:
           summary: "Node {{ $labels.instance }} saw more than five leader elections in 10 minutes"
           action: "Check the network between the nodes, and whether their processes are paused or starved of CPU."
@@ -84,7 +95,7 @@ groups:
           action: "At the quota, the cluster rejects acquire requests with this access token. Look for locks that never expire, or raise the quota."
           runbook_url: https://lockring.github.io/lockring/docs/operations/alerts.html#lockringtokenstatealmostfull
       - alert: LockringTokenAtLimit
-        expr: rate(lockring_token_refusals_total{job="lockring"}[1m]) + rate(lockring_token_closed_connections_total{job="lockring"}[1m]) > 0
+        expr: rate(lockring_token_refusals_total{job="lockring"}[3m]) + rate(lockring_token_closed_connections_total{job="lockring"}[3m]) > 0
         for: 5m
         annotations:
           summary: "Node {{ $labels.instance }} has been rejecting requests or closing connections of access token `{{ $labels.token }}` for 5 minutes"

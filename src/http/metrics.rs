@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use lockring_client::wire::ErrorCode;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
@@ -64,6 +65,11 @@ impl Metrics {
             Histogram::new(BUCKET_SECONDS)
         });
         let errors = Family::<ByCode, Counter>::default();
+        // `increase` would miss the first errors of a series that starts with them.
+        for code in ErrorCode::ALL {
+            let code = code.as_str();
+            drop(errors.get_or_create(&ByCode { code }));
+        }
 
         registry.register(
             "lockring_ready",
@@ -197,6 +203,8 @@ impl Collector for NodeCollector {
                 node.local_waiters as u64;
             connections: "Number of open client connections",
                 self.access.connections.count() as u64;
+            members: "Number of nodes in the cluster, including those that are down",
+                self.service.members().members.len() as u64;
             term: "Current Raft term", replica.term;
             is_leader: "Whether this node is the Raft leader and can reach a quorum (1) or not (0)",
                 u64::from(replica.leads_majority);

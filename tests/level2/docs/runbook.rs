@@ -59,32 +59,6 @@ fn commands_of_the_runbook_work() {
     assert!(output.contains("restored revision"), "{output}");
 }
 
-#[test]
-fn single_invariant_violation_raises_an_alert() {
-    let test = r#"
-rule_files: [alerts.yaml]
-tests:
-  - interval: 1m
-    input_series:
-      - series: lockring_invariant_violations_total{job="lockring", instance="a"}
-        values: 0x9 1x30
-    promql_expr_test:
-      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
-      - eval_time: 30m
-        expr: count(ALERTS{alertname="LockringInvariantViolated", alertstate="firing"})
-        exp_samples: [{ labels: "{}", value: 1 }]
-"#;
-    let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("alerts.yaml"), ALERTS).unwrap();
-    std::fs::write(directory.path().join("test.yaml"), test).unwrap();
-    let tested = isolated_command("promtool")
-        .args(["test", "rules", "test.yaml"])
-        .current_dir(&directory)
-        .output()
-        .unwrap();
-    assert!(tested.status.success(), "{tested:?}");
-}
-
 #[tokio::test]
 async fn alerts_use_metrics_that_exist() {
     let checked = isolated_command("promtool")
