@@ -264,10 +264,13 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
                 "{}; requests ahead in the queue: {position}",
                 held_by(&lock, &holders)
             );
-            ErrorResponse::new(ErrorCode::WaitTimeout, detail).with_fields(|problem| {
-                problem.holders = to_wire(holders);
-                problem.position = Some(position);
-            })
+            ErrorResponse::new(ErrorCode::WaitTimeout, detail)
+                .with_fields(|problem| {
+                    problem.holders = to_wire(holders);
+                    problem.position = Some(position);
+                })
+                // Without a positive value, OkHttp silently repeats the request and its wait.
+                .with_header(RETRY_AFTER, "1")
         }
         Refusal::ModeConflict { lock, mode } => {
             let detail = format!(

@@ -84,7 +84,15 @@ impl Api {
                 allow += "HEAD, ";
             }
             allow += "OPTIONS";
+            let is_readyz = path == route::READYZ;
             let other = move |State(api): State<Api>, method: Method| async move {
+                // The default health check of HAProxy uses `OPTIONS`.
+                if is_readyz
+                    && method == Method::OPTIONS
+                    && let Err(error) = api.service.ready().await
+                {
+                    return api.respond(ApiError::from(error).into_response());
+                }
                 api.respond(other_method(&method, allow))
             };
             router = router.route(&path, handlers.fallback(other));

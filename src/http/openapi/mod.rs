@@ -96,6 +96,8 @@ pub(super) fn describe(mut operations: Vec<Operation>) -> Value {
         paths[&operation.path][&operation.method] = describe_operation(&operation, &schemas);
     }
     inline_plain_schemas(&mut paths, &plain);
+    widen_integers(&mut schemas);
+    widen_integers(&mut paths);
 
     schemas["ErrorCode"]["description"] = json!(format!("{ERRORS}\n{}", table_of_codes()));
     let tags = groups().map(|(name, title, description)| {
@@ -162,6 +164,25 @@ fn inline_plain_schemas(value: &mut Value, plain: &Map<String, Value>) {
         let mut nullable = schema.clone();
         nullable["type"] = json!([schema["type"], "null"]);
         *value = nullable;
+    }
+}
+
+/// Gives the format `int64` to each integer that may not fit into 32 signed bits, because code
+/// generators otherwise choose such a type.
+fn widen_integers(value: &mut Value) {
+    let kind = &value["type"];
+    let is_integer = kind == "integer" || kind[0] == "integer";
+    let fits = match value["maximum"].as_u64() {
+        Some(maximum) => i32::try_from(maximum).is_ok(),
+        None => value["format"] == "int32",
+    };
+    if is_integer && !fits {
+        value["format"] = json!("int64");
+    }
+    match value {
+        Value::Array(rows) => rows.iter_mut().for_each(widen_integers),
+        Value::Object(fields) => fields.values_mut().for_each(widen_integers),
+        _ => {}
     }
 }
 
@@ -434,6 +455,23 @@ mod tests {
             .map(|name| format!("#/components/schemas/{name}"))
             .collect();
         assert_eq!(used, defined);
+    }
+
+    #[test]
+    fn revisions_and_node_ids_have_64_bits() {
+        let document = describe(operations());
+        let remove = &document["paths"][route::CLUSTER_NODE]["delete"];
+        let parameters = remove["parameters"].as_array().unwrap();
+        let acquire = &document["paths"]["/v1/locks/{name}/acquire"]["post"];
+        let schemas = &document["components"]["schemas"];
+        for schema in [
+            &parameters.last().unwrap()["schema"],
+            &acquire["responses"]["200"]["headers"][header::REVISION]["schema"],
+            &schemas["AddNode"]["properties"]["id"],
+            &schemas["Granted"]["properties"]["fence"],
+        ] {
+            assert_eq!(schema["format"], "int64", "{schema}");
+        }
     }
 
     #[test]

@@ -155,6 +155,8 @@ async fn wait_timeout_lists_the_holders() {
     let (session, _) = node.hold("w").await;
     let late = node.post("/v1/locks/w/acquire", r#"{"wait_ms":30}"#).await;
     let problem = late.problem(408, "wait_timeout");
+    // Otherwise, OkHttp repeats the request.
+    assert_eq!(late.header("retry-after"), Some("1"));
     assert_eq!(problem["holders"][0]["session"], session[..8]);
     node.stop().await;
 }
