@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockring_client::text::read_pem;
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
@@ -185,8 +186,10 @@ impl TlsConfigs {
         } = files;
         let chain = certificates(certificate)?;
         let cas = certificates(ca)?;
-        let private_key =
-            PrivateKeyDer::from_pem_file(key).map_err(|source| TlsConfigError::Key {
+        let private_key = read_pem(key)
+            .map_err(pem::Error::Io)
+            .and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()))
+            .map_err(|source| TlsConfigError::Key {
                 path: key.clone(),
                 source,
             })?;
@@ -240,7 +243,8 @@ impl TlsConfigs {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsConfigError> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let text = read_pem(path).map_err(|error| unreadable(path, error))?;
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match all {
         Ok(all) if all.is_empty() => Err(unreadable(path, pem::Error::NoItemsFound)),
         all => all.map_err(|error| unreadable(path, error)),

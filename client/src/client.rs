@@ -8,6 +8,7 @@ use std::{env, fmt};
 
 use crate::error::Error;
 use crate::session::Sessions;
+use crate::text;
 use crate::transport::endpoint::{Endpoint, reject_secrets};
 use crate::transport::endpoints::Endpoints;
 use crate::transport::tls::{Tls, TlsBuilder};
@@ -103,7 +104,10 @@ impl ClientBuilder {
 
     /// `variable` returns the value of a variable, given its name without the prefix `LOCKRING_`.
     fn from_variables(variable: impl Fn(&str) -> Option<OsString>) -> Result<Self, Error> {
-        let read = |name| variable(name).filter(|value| !value.is_empty());
+        let read = |name| {
+            let value = variable(name).map(text::clean_os);
+            value.filter(|value| !value.is_empty())
+        };
         let builder = match read("ENDPOINTS") {
             Some(endpoints) => Client::builder().endpoint(endpoints.to_string_lossy()),
             None => Self {
@@ -148,9 +152,8 @@ impl ClientBuilder {
     #[must_use]
     pub fn endpoint(mut self, urls: impl AsRef<str>) -> Self {
         self.has_default_endpoints = false;
-        let urls = urls.as_ref().split(',').map(str::trim);
-        self.endpoints
-            .extend(urls.filter(|url| !url.is_empty()).map(str::to_owned));
+        let urls = urls.as_ref().split(',').map(text::clean);
+        self.endpoints.extend(urls.filter(|url| !url.is_empty()));
         self
     }
 
@@ -325,6 +328,13 @@ impl Client {
         self.sessions().close().await
     }
 
+    /// Whether every endpoint now belongs to a different cluster. For the command line.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_cluster_replaced(&self) -> bool {
+        self.transport().endpoints.are_all_foreign()
+    }
+
     pub(crate) fn sessions(&self) -> &Arc<Sessions> {
         &self.0.sessions
     }
@@ -349,6 +359,23 @@ mod tests {
         let builder = Client::builder().endpoint("http://user:hunter2,x@localhost");
         let printed = format!("{:?}", builder.token("hunter2"));
         assert!(!printed.contains("hunter2"), "{printed}");
+    }
+
+    #[test]
+    fn variables_and_token_file_can_come_from_a_windows_editor() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "\u{feff}secret \r\n").unwrap();
+        let builder = ClientBuilder::from_variables(|name| {
+            let value = match name {
+                "ENDPOINTS" => "http://127.0.0.1:1",
+                "TOKEN_FILE" => file.path().to_str().unwrap(),
+                _ => "",
+            };
+            Some(format!("\u{feff}{value}\r").into())
+        });
+        let builder = builder.unwrap();
+        assert_eq!(builder.token.as_ref().unwrap().get(), "secret");
+        assert_eq!(first_endpoint(builder), "http://127.0.0.1:1");
     }
 
     /// Regression test: the client sent its access token to the default endpoints first.

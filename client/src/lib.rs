@@ -129,6 +129,8 @@ mod session;
 mod system;
 #[cfg(feature = "testing")]
 pub mod testing;
+#[doc(hidden)]
+pub mod text;
 mod transport;
 mod unfold;
 mod watch;

@@ -13,7 +13,6 @@
 //! }
 //! ```
 
-use std::env;
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -63,7 +62,7 @@ impl TestCluster {
     /// Returns an error if the binary cannot be started, or if it exits before the cluster is
     /// ready. In the latter case, the binary prints the reason to standard error.
     pub fn start() -> io::Result<Self> {
-        let program = env::var_os(PROGRAM_VARIABLE).filter(|program| !program.is_empty());
+        let program = crate::text::variable(PROGRAM_VARIABLE);
         Self::start_program(program.unwrap_or_else(|| "lockring".into()))
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use lockring_cache::{Config, ListenAddresses, Tls};
+use lockring_client::text;
 use lockring_core::{MemberName, RingName, Weight};
 use serde::Serialize;
 
@@ -203,7 +204,7 @@ impl Cache {
 
         let password = match &self.password_file {
             Some(path) => Some(read_secret(path, "password")?),
-            None => self.password,
+            None => self.password.as_deref().map(text::clean),
         };
         let tls = match (self.tls_certificate, self.tls_key, self.tls_ca) {
             (Some(certificate), Some(key), Some(ca)) => {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
+use lockring_client::text::read_pem;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -140,9 +141,11 @@ fn create_authority(path: &Path, key_path: &Path) -> anyhow::Result<Issuer<'stat
 
 fn read_authority(path: &Path, key_path: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let unusable = |path: &Path| format!("cannot use {}", path.display());
-    let key = fs::read_to_string(key_path).with_context(|| unusable(key_path))?;
+    let key = read_pem(key_path).with_context(|| unusable(key_path))?;
     let key = KeyPair::from_pem(&key).with_context(|| unusable(key_path))?;
-    let certificate = CertificateDer::from_pem_file(path).with_context(|| unusable(path))?;
+    let certificate = read_pem(path).with_context(|| unusable(path))?;
+    let certificate =
+        CertificateDer::from_pem_slice(certificate.as_bytes()).with_context(|| unusable(path))?;
     Issuer::from_ca_cert_der(&certificate, key).with_context(|| unusable(path))
 }
 

@@ -13,6 +13,7 @@ mod cluster;
 mod completions;
 mod dev;
 mod election;
+mod environment;
 mod event;
 #[cfg(target_os = "linux")]
 mod exec;
@@ -163,7 +164,13 @@ pub fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_name(c"lockring");
 
-    let parsed = command().try_get_matches().and_then(|matches| {
+    let command = command();
+    if let Err(error) = environment::restart_unless_clean(&command) {
+        let error = anyhow::Error::from(error).context("cannot clean the environment variables");
+        return exit::report(Err(error), None);
+    }
+
+    let parsed = command.try_get_matches().and_then(|matches| {
         let endpoints = hint::endpoints(&matches);
         Ok((Cli::from_arg_matches(&matches)?, endpoints))
     });

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use lockring_client::{Client, DEFAULT_ENDPOINTS, Error, Tls};
+use lockring_client::{Client, DEFAULT_ENDPOINTS, Error, Tls, text};
 use serde::{Deserialize, Serialize};
 
 use super::print;
@@ -127,7 +127,7 @@ impl Endpoints {
     pub(super) fn token(&self) -> Result<Option<String>, Error> {
         match &self.token_file {
             Some(path) => Ok(Some(read_secret(path, "access token")?)),
-            None => Ok(self.token.clone()),
+            None => Ok(self.token.as_deref().map(text::clean)),
         }
     }
 
@@ -156,12 +156,11 @@ fn unless_empty(variable: &'static str) -> Option<&'static str> {
     (!is_empty).then_some(variable)
 }
 
-/// Reads a secret from a file, and strips trailing newlines.
+/// Reads a secret from a file, without a byte order mark or surrounding whitespace.
 pub(super) fn read_secret(path: &Path, what: &'static str) -> Result<String, Error> {
     // Omit the path, which by mistake may be the secret itself.
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| Error::invalid(what, format!("file cannot be read: {error}")))?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    text::read_secret(path)
+        .map_err(|error| Error::invalid(what, format!("file cannot be read: {error}")))
 }
 
 /// Runs an async subcommand on a single-threaded runtime.

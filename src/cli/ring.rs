@@ -1,13 +1,14 @@
 //! `lockring ring`
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use lockring_client::RingSnapshot;
 use lockring_client::wire::{self, DrainMember, LookupQuery, MemberName};
+use lockring_client::{Client, RingSnapshot};
 use lockring_core::SLOTS;
 
-use super::exit::{Exit, REJECTED};
+use super::exit::{Exit, REJECTED, UNAVAILABLE};
 use super::options::CallOptions;
 use super::print;
 
@@ -113,8 +114,22 @@ impl RingArgs {
                 print_change(&snapshot)?;
             }
             print::stop_without_reader()?;
-            snapshot = view.newer_than(snapshot.epoch()).await;
+            snapshot = tokio::select! {
+                newer = view.newer_than(snapshot.epoch()) => newer,
+                exit = wait_for_new_cluster(&client) => return Err(exit.into()),
+            };
         }
+    }
+}
+
+/// Completes when the cluster has been created anew, so that a view receives no more changes.
+async fn wait_for_new_cluster(client: &Client) -> Exit {
+    while !client.is_cluster_replaced() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Exit {
+        code: UNAVAILABLE,
+        message: "all endpoints now belong to a different cluster".to_owned(),
     }
 }
 

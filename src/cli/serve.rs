@@ -1,6 +1,7 @@
 //! `lockring serve`
 
 use std::env::{self, VarError};
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -60,6 +61,10 @@ pub(super) struct Serve {
     audit_log: Option<PathBuf>,
     /// Send traces of all requests to this OpenTelemetry collector, such as http://127.0.0.1:4318
     ///
+    /// Without this option, the node uses OTEL_EXPORTER_OTLP_TRACES_ENDPOINT or
+    /// OTEL_EXPORTER_OTLP_ENDPOINT. OTEL_SDK_DISABLED=true or OTEL_TRACES_EXPORTER=none turns
+    /// tracing off, and OTEL_SERVICE_NAME replaces the service name `lockring`.
+    ///
     /// To sample the requests, set OTEL_TRACES_SAMPLER=traceidratio and OTEL_TRACES_SAMPLER_ARG. To
     /// authenticate with the collector, set headers in OTEL_EXPORTER_OTLP_HEADERS.
     ///
@@ -67,8 +72,7 @@ pub(super) struct Serve {
     /// variable is set.
     ///
     /// If the node cannot send traces, it logs a warning and continues.
-    #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
-    #[arg(hide_env_values = true)]
+    #[arg(long, value_name = "URL")]
     otlp: Option<String>,
     /// Shut down when standard input closes, which happens when the parent process exits
     #[arg(long, hide = true)]
@@ -86,8 +90,9 @@ pub(super) struct Settings {
     cluster_id: Option<String>,
     /// Initial cluster member, used by `lockring cluster init` (repeat for each member)
     #[arg(long = "member", value_name = "ID=API,PEER", env = "LOCKRING_MEMBERS")]
-    #[arg(value_delimiter = ';')]
-    members: Vec<Member>,
+    // clap quotes a value that it cannot parse, and a mistaken URL can contain a password.
+    #[arg(hide_env_values = true)]
+    members: Vec<String>,
     /// ID of this node
     #[arg(long, env = "LOCKRING_ID")]
     id: Option<u64>,
@@ -126,11 +131,12 @@ impl clap::ValueEnum for LogFormat {
 
 impl Serve {
     pub(super) fn run(self) -> anyhow::Result<()> {
+        let otlp = server::traces_url(self.otlp.as_deref());
         let logging = Logging {
             filter: &self.log,
             format: self.log_format,
             audit: self.audit_log.as_deref(),
-            otlp: self.otlp.as_deref(),
+            otlp: otlp.as_deref(),
         };
         let _telemetry = server::start_logging(logging).map_err(Exit::usage)?;
         enable_planted_bug()?;
@@ -178,11 +184,29 @@ impl Settings {
             draft.node.insecure = Some(Setting::from_option(true));
         }
         if !self.members.is_empty() {
-            draft.set_members(&self.members);
+            draft.set_members(&parse_members(&self.members.join(";"))?);
         }
 
         draft.resolve()
     }
+}
+
+/// Parses members that are separated by semicolons.
+fn parse_members(list: &str) -> Result<Vec<Member>, ConfigError> {
+    let invalid = |why: &dyn Display| ConfigError::Invalid {
+        location: "command line or environment".to_owned(),
+        message: format!("--member or LOCKRING_MEMBERS: {why}"),
+    };
+    // Check the whole list first, because a password can contain the separators.
+    if list.contains(['@', '?', '#']) {
+        return Err(invalid(
+            &"an address must not contain credentials, a query or a fragment (@, ? or #)",
+        ));
+    }
+    list.split(';')
+        .filter(|member| !member.trim().is_empty())
+        .map(|member| member.parse::<Member>().map_err(|error| invalid(&error)))
+        .collect()
 }
 
 /// The value of an environment variable, if it is set.

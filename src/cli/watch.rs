@@ -19,6 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// Prints each event once, in order, until interrupted. The stream resumes automatically after a
 /// failover. If the cluster no longer retains some of the events, the command reports a gap.
+///
+/// Exits with code 5 if the cluster is replaced by a new one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -44,7 +46,7 @@ impl Watch {
             while let Some(notice) = events.next().await {
                 match notice {
                     Ok(notice) => self.print(&notice)?,
-                    Err(error) => report_and_wait(&error).await,
+                    Err(error) => wait_before_retry(&client, error).await?,
                 }
                 print::stop_without_reader()?;
             }
@@ -52,7 +54,7 @@ impl Watch {
             // access token is being rotated.
             match self.subscribe(&client, events.last_id()).await {
                 Ok(resumed) => events = resumed,
-                Err(error) => report_and_wait(&error).await,
+                Err(error) => wait_before_retry(&client, error).await?,
             }
         }
     }
@@ -92,10 +94,15 @@ impl Watch {
     }
 }
 
-/// Prints an error, and waits for [`RETRY_DELAY`] before the caller retries.
-async fn report_and_wait(error: &Error) {
+/// Prints an error, and waits for [`RETRY_DELAY`] before the caller retries. Returns the error if
+/// the cluster was created anew, because the stream can then never resume.
+async fn wait_before_retry(client: &Client, error: Error) -> Result<(), Error> {
+    if client.is_cluster_replaced() {
+        return Err(error);
+    }
     print::message(format_args!("lockring: {error}; retrying"));
     sleep(RETRY_DELAY).await;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use lockring_client::text::clean;
 use lockring_core::{NodeId, limits};
 use sha2::{Digest, Sha256};
 
@@ -270,10 +271,7 @@ pub(super) fn resolve(draft: &Draft) -> Result<ClusterConfig, ConfigError> {
     Ok(ClusterConfig {
         id: cluster_id(draft)?,
         secret: secret(draft)?,
-        previous_secret: settings
-            .previous_secret
-            .as_ref()
-            .map(|setting| Secret(setting.value.clone())),
+        previous_secret: previous_secret(draft),
         members: members(draft)?,
         ttl_ms_min,
         ttl_ms_max,
@@ -307,11 +305,22 @@ fn secret(draft: &Draft) -> Result<Option<Secret>, ConfigError> {
     let Some(setting) = &draft.cluster.secret else {
         return Ok(None);
     };
-    if setting.value.chars().count() < SECRET_CHARS_MIN {
+    let secret = clean(&setting.value);
+    if secret.chars().count() < SECRET_CHARS_MIN {
         let message = format!("cluster.secret must be at least {SECRET_CHARS_MIN} characters long");
         return Err(draft.source.invalid(setting, message));
     }
-    Ok(Some(Secret(setting.value.clone())))
+    Ok(Some(Secret(secret)))
+}
+
+fn previous_secret(draft: &Draft) -> Option<Secret> {
+    if let Some(setting) = &draft.cluster.previous_secret {
+        return Some(Secret(clean(&setting.value)));
+    }
+    // Nodes of earlier versions do not clean the secret. Accept it in that form as well, or a
+    // secret that ends with a newline would split the cluster during a rolling upgrade.
+    let written = &draft.cluster.secret.as_ref()?.value;
+    (clean(written) != *written).then(|| Secret(written.clone()))
 }
 
 fn members(draft: &Draft) -> Result<Vec<Member>, ConfigError> {

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use lockring_client::text::{clean, read_secret};
 use lockring_core::{LockName, LockView, Machine, NodeId, Usage, limits};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
@@ -413,14 +414,14 @@ fn resolve_token(draft: &Draft, setting: &Setting<TokenDraft>) -> Result<Token, 
     let invalid = |message: String| Err(draft.source.invalid(setting, message));
 
     let sha256 = match (&token.sha256, &token.file) {
-        (Some(hex), None) => match parse_sha256(hex) {
+        (Some(hex), None) => match parse_sha256(&clean(hex)) {
             Some(sha256) => Some(sha256),
             None => {
                 let message = format!("sha256 of token {name:?} must be 64 hex characters");
                 return invalid(message);
             }
         },
-        (None, Some(path)) => match std::fs::read_to_string(path).as_deref().map(str::trim) {
+        (None, Some(path)) => match read_secret(path).as_deref() {
             Ok("") => return invalid(format!("{} is empty", path.display())),
             Ok(text) => Some(Sha256::digest(text).into()),
             // A missing file disables only this token. A node that restarts before a new token's

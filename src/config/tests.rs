@@ -45,6 +45,24 @@ fn token_can_be_in_a_file() {
 }
 
 #[test]
+fn file_can_come_from_a_windows_editor() {
+    let text = format!("\u{feff}{}", MINIMAL.trim().replace('\n', "\r\n"));
+    assert_eq!(resolve(&text).unwrap(), resolve(MINIMAL).unwrap());
+}
+
+#[test]
+fn secret_with_a_newline_matches_the_clean_secret_and_earlier_versions() {
+    let keys = |secret: &str| {
+        let text = MINIMAL.replace("[cluster]", &format!("[cluster]\nsecret = {secret:?}"));
+        resolve(&text).unwrap().cluster.peer_keys()
+    };
+    let [current, previous] = keys("0123456789abcdef\n");
+    assert_eq!([current; 2], keys("0123456789abcdef"));
+    let earlier = <sha2::Sha256 as sha2::Digest>::digest("lockring secret\n0123456789abcdef\n");
+    assert_eq!(previous, <[u8; 32]>::from(earlier));
+}
+
+#[test]
 fn errors_name_location_setting_bounds_and_value() {
     let text = MINIMAL.replace("[node]", "election_ms = 5\n[node]");
     let expected = "node.toml:8: cluster.election_ms must be between 30 and 60000, got 5";

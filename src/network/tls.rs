@@ -20,9 +20,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use lockring_client::text::read_pem;
 use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{
     ClientCertVerifierBuilder, NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
@@ -67,10 +68,7 @@ impl Certificate {
 pub enum TlsError {
     /// A file cannot be read, or does not contain a certificate or key in PEM format.
     #[error("cannot read {}: {source}", path.display())]
-    File {
-        path: PathBuf,
-        source: rustls::pki_types::pem::Error,
-    },
+    File { path: PathBuf, source: pem::Error },
     /// A certificate cannot be used by a node.
     #[error("{}: {why}", path.display())]
     Certificate { path: PathBuf, why: String },
@@ -245,21 +243,24 @@ pub(super) fn certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>
         path: path.clone(),
         source,
     };
-    let certificates = CertificateDer::pem_file_iter(path)
-        .map_err(file_error)?
+    let text = read_pem(path).map_err(pem::Error::Io).map_err(file_error)?;
+    let certificates = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<Vec<_>, _>>()
         .map_err(file_error)?;
     if certificates.is_empty() {
-        return Err(file_error(rustls::pki_types::pem::Error::NoItemsFound));
+        return Err(file_error(pem::Error::NoItemsFound));
     }
     Ok(certificates)
 }
 
 fn private_key(files: &TlsFiles) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::File {
-        path: files.key.clone(),
-        source,
-    })
+    read_pem(&files.key)
+        .map_err(pem::Error::Io)
+        .and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()))
+        .map_err(|source| TlsError::File {
+            path: files.key.clone(),
+            source,
+        })
 }
 
 /// Describes a read error during the node handshake, and recognizes a rejected certificate.

@@ -26,6 +26,7 @@ mod assembly;
 pub use reload::ConfigReader;
 pub use shutdown::{Shutdown, ShutdownReason, Signals};
 pub use telemetry::{LogFormat, Logging, LoggingError, start_logging};
+pub use traces::traces_url;
 
 use std::io;
 use std::sync::Arc;

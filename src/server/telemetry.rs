@@ -37,7 +37,7 @@ pub struct Logging<'a> {
     /// The path of a separate audit log. If set, audit events are written to this file as JSON
     /// instead of to standard error.
     pub audit: Option<&'a Path>,
-    /// The base URL of an OTLP collector for traces.
+    /// The URL to which traces are sent with OTLP.
     pub otlp: Option<&'a str>,
 }
 
@@ -78,7 +78,7 @@ pub fn start_logging(logging: Logging<'_>) -> Result<Telemetry, LoggingError> {
         otlp,
     } = logging;
 
-    let traces = otlp.filter(|url| !url.is_empty()).map(traces::start);
+    let traces = otlp.map(traces::start);
     let traces_error = traces
         .as_ref()
         .and_then(|result| result.as_ref().err().cloned());

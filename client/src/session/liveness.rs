@@ -319,7 +319,7 @@ pub(crate) fn files(directory: &Path, cluster: u64) -> io::Result<Vec<PathBuf>> 
 /// Fails if liveness files are disabled, if the directory is not private to the current user, or if
 /// it cannot be created, as on systems without `/dev/shm`.
 pub(crate) fn directory() -> io::Result<PathBuf> {
-    let directory = match std::env::var_os(DIRECTORY_VARIABLE) {
+    let directory = match std::env::var_os(DIRECTORY_VARIABLE).map(crate::text::clean_os) {
         None => format!("/dev/shm/lockring-{}", geteuid().as_raw()).into(),
         Some(path) if path.is_empty() => {
             return Err(io::Error::other("liveness files are disabled"));

@@ -1,11 +1,13 @@
 //! Sends one HTTP request on a pooled or new connection, and processes the response.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::Transport;
 use super::connection::{Call, Connection};
 use super::endpoints::Server;
 use super::request::Request;
+use super::response::ClusterId;
 use super::result::{Decode, TimedResponse, check_from_node, decode_body, no_answer};
 use super::token::Token;
 use crate::countdown::BootTime;
@@ -13,6 +15,30 @@ use crate::error::{Error, Source};
 use crate::wire::Certainty;
 
 impl Transport {
+    /// Records the cluster that a response names, and fails if it is not this client's cluster.
+    pub(super) fn check_cluster(
+        &self,
+        server: &Server,
+        cluster: Option<ClusterId>,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        self.endpoints
+            .record_response(server, cluster)
+            .map_err(|why| {
+                if self.endpoints.are_all_foreign() {
+                    // All endpoints belong to a different cluster, so the cluster has been
+                    // recreated and retrying cannot succeed.
+                    Error::Distrusted {
+                        server: server.endpoint.url().to_owned(),
+                        certainty: Certainty::Unknown,
+                        source: Source::new(why),
+                    }
+                } else {
+                    no_answer(server, timeout, why, Certainty::Unknown)
+                }
+            })
+    }
+
     /// Sends a request or a batch, on an idle connection if one is available.
     ///
     /// The server may have closed the idle connection in the meantime, so a request that gets no
@@ -88,21 +114,7 @@ impl Transport {
 
         let status = response.status;
         let revision = response.revision;
-        self.endpoints
-            .record_response(server, response.cluster)
-            .map_err(|why| {
-                if self.endpoints.are_all_foreign() {
-                    // All endpoints belong to a different cluster, so the cluster has been
-                    // recreated and retrying cannot succeed.
-                    Error::Distrusted {
-                        server: server.endpoint.url().to_owned(),
-                        certainty: Certainty::Unknown,
-                        source: Source::new(why),
-                    }
-                } else {
-                    no_answer(server, request.timeout, why, Certainty::Unknown)
-                }
-            })?;
+        self.check_cluster(server, response.cluster, request.timeout)?;
 
         if let Some(leader) = response.leader {
             self.endpoints.set_leader(leader, server);

@@ -150,9 +150,8 @@ impl Transport {
                 .await
                 .map_err(failed)?;
             check_from_node(&head)?;
-            self.endpoints
-                .record_response(server, head.cluster)
-                .map_err(|why| failed(io::Error::other(why)))?;
+            self.check_cluster(server, head.cluster, attempt_timeout)
+                .map_err(|error| error.with_certainty(Certainty::NoEffect))?;
 
             let status = head.status;
             let revision = head.revision;

@@ -128,6 +128,7 @@ mod enabled {
 
     use super::{Pem, PemSet};
     use crate::error::Error;
+    use crate::text;
 
     /// TLS settings: the trusted CA certificates and an optional client certificate. Use
     /// [`Tls::builder`] to create them.
@@ -139,16 +140,16 @@ mod enabled {
 
     /// A connector and the PEM data from which it was built.
     struct CachedConnector {
-        contents: PemSet<Vec<u8>>,
+        contents: PemSet<String>,
         connector: TlsConnector,
     }
 
-    fn read_pem_set([ca, cert, key]: &PemSet<Pem>) -> Result<PemSet<Vec<u8>>, Error> {
+    fn read_pem_set([ca, cert, key]: &PemSet<Pem>) -> Result<PemSet<String>, Error> {
         let read_pem = |what, pem: &Option<Pem>| match pem {
             None => Ok(None),
-            Some(Pem::Bytes(bytes)) => Ok(Some(bytes.clone())),
+            Some(Pem::Bytes(bytes)) => Ok(Some(text::clean(&String::from_utf8_lossy(bytes)))),
             // Omit a path that is by mistake the text of the file, which can contain a key.
-            Some(Pem::File(path)) => std::fs::read(path).map(Some).map_err(|error| {
+            Some(Pem::File(path)) => text::read_pem(path).map(Some).map_err(|error| {
                 let path = path.to_string_lossy();
                 let is_secret = what == "client key" || path.contains("-----BEGIN");
                 let file = if is_secret { "file" } else { &path };
@@ -187,10 +188,10 @@ mod enabled {
         }
     }
 
-    fn parse_roots(ca: &[u8]) -> Result<RootCertStore, Error> {
+    fn parse_roots(ca: &str) -> Result<RootCertStore, Error> {
         let what = "CA certificate";
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(ca) {
+        for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
             let certificate = certificate.map_err(|error| invalid(what, &error))?;
             roots
                 .add(certificate)
@@ -228,7 +229,7 @@ mod enabled {
             })
         }
 
-        fn connector([ca, cert, key]: &PemSet<Vec<u8>>) -> Result<TlsConnector, Error> {
+        fn connector([ca, cert, key]: &PemSet<String>) -> Result<TlsConnector, Error> {
             let roots = ca.as_deref().map_or_else(system_roots, parse_roots)?;
             let builder = rustls::ClientConfig::builder_with_provider(provider()?)
                 .with_safe_default_protocol_versions()
@@ -239,10 +240,10 @@ mod enabled {
                 Some((certificate, key)) => {
                     let what = "client certificate and key";
                     // The parser's errors quote the text, and both files can contain the key.
-                    let chain = CertificateDer::pem_slice_iter(certificate)
+                    let chain = CertificateDer::pem_slice_iter(certificate.as_bytes())
                         .collect::<Result<Vec<_>, _>>()
                         .map_err(|_| invalid(what, &"the certificate is not in PEM format"))?;
-                    let key = PrivateKeyDer::from_pem_slice(key)
+                    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
                         .map_err(|_| invalid(what, &"no private key in PEM format found"))?;
                     builder
                         .with_client_auth_cert(chain, key)

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::connection::is_visible_ascii;
 use crate::error::Error;
+use crate::text::{clean, read_secret};
 
 /// An access token that is either fixed or read from a file. Clones share the last valid value.
 #[derive(Clone)]
@@ -15,7 +16,7 @@ pub(crate) struct Token {
 
 impl Token {
     pub(crate) fn from_string(text: &str) -> Self {
-        let last_valid = Arc::new(Mutex::new(text.trim().to_owned()));
+        let last_valid = Arc::new(Mutex::new(clean(text)));
         Self {
             file: None,
             last_valid,
@@ -35,8 +36,7 @@ impl Token {
             let unreadable = |error| format!("cannot be read from its file: {error}");
             // The contents are not needed here. `get` ignores read errors, so this read exists only
             // to report why the file is unreadable.
-            std::fs::read(path)
-                .map_err(|error| Error::invalid("access token", unreadable(error)))?;
+            read_secret(path).map_err(|error| Error::invalid("access token", unreadable(error)))?;
         }
         if !is_visible_ascii(&self.get()) {
             return Err(Error::invalid(
@@ -51,15 +51,15 @@ impl Token {
     /// rotated. If the file is unreadable or invalid, for example while it is being replaced,
     /// returns the last valid token.
     pub(crate) fn get(&self) -> String {
-        let contents = self.file.as_ref().map(std::fs::read_to_string);
+        let contents = self.file.as_deref().map(read_secret);
         let mut last_valid = self
             .last_valid
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         if let Some(Ok(text)) = contents
-            && is_visible_ascii(text.trim())
+            && is_visible_ascii(&text)
         {
-            text.trim().clone_into(&mut last_valid);
+            *last_valid = text;
         }
         last_valid.clone()
     }

@@ -10,13 +10,13 @@
 mod layout;
 mod nodes;
 
-use std::env;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
+use lockring_client::text;
 use lockring_client::wire::InitCluster;
 use rustix::io::Errno;
 use serde::Serialize;
@@ -205,8 +205,8 @@ impl Dev {
                 .map(|member| member.api.clone())
                 .collect(),
             // The cache nodes read their access token from the same variables.
-            token: env::var("LOCKRING_TOKEN").ok(),
-            token_file: env::var_os("LOCKRING_TOKEN_FILE").map(PathBuf::from),
+            token: text::variable("LOCKRING_TOKEN").and_then(|token| token.into_string().ok()),
+            token_file: text::variable("LOCKRING_TOKEN_FILE").map(PathBuf::from),
             ..Endpoints::default()
         };
         let client = endpoints.client_with_timeouts(INIT_TIMEOUT, INIT_TIMEOUT)?;

@@ -20,6 +20,7 @@ mod lease_loss;
 mod links;
 mod lost_data;
 mod migration;
+mod neighbors;
 mod on_call;
 mod once_per;
 mod outage;

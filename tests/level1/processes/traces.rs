@@ -124,6 +124,57 @@ async fn collector_with_https_gets_the_headers_for_authentication() {
     assert!(head.contains("api-key: secret\r\n"), "{head}");
 }
 
+/// Runs a node until it is ready, and returns the path and the service name of its first export.
+/// In the values of the variables, `URL` stands for the collector.
+async fn first_export(variables: &[(&str, &str)]) -> Option<(String, Value)> {
+    let (received, mut exports) = mpsc::unbounded_channel();
+    let collect = move |uri: axum::http::Uri, body: Bytes| async move {
+        let export: Value = serde_json::from_slice(&body).unwrap();
+        received.send((uri.path().to_owned(), export)).unwrap();
+        "{}"
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(collect)).await });
+
+    let values: Vec<_> = variables
+        .iter()
+        .map(|(_, value)| value.replace("URL", &url))
+        .collect();
+    let names = variables.iter().map(|(name, _)| *name);
+    let variables: Vec<_> = names.zip(values.iter().map(String::as_str)).collect();
+    let mut node = node_with(&url, &variables).await;
+    // A node exports its remaining spans before it exits.
+    node.terminate(1).await.unwrap();
+
+    let (path, export) = exports.try_recv().ok()?;
+    let attributes = export["resourceSpans"][0]["resource"]["attributes"].as_array()?;
+    let name = attributes.iter().find(|it| it["key"] == "service.name")?;
+    Some((path, name["value"]["stringValue"].clone()))
+}
+
+#[tokio::test]
+async fn standard_variables_are_obeyed() {
+    let attribute = ("OTEL_RESOURCE_ATTRIBUTES", "service.name=shop");
+    let endpoint = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "URL/spans");
+    for (variables, expected) in [
+        (
+            &[("OTEL_SDK_DISABLED", "false")][..],
+            Some(("/v1/traces", "lockring")),
+        ),
+        (&[attribute, endpoint], Some(("/spans", "shop"))),
+        (
+            &[attribute, ("OTEL_SERVICE_NAME", "locks\r")],
+            Some(("/v1/traces", "locks")),
+        ),
+        (&[("OTEL_SDK_DISABLED", "TRUE")], None),
+        (&[("OTEL_TRACES_EXPORTER", "none")], None),
+    ] {
+        let expected = expected.map(|(path, name)| (path.to_owned(), Value::from(name)));
+        assert_eq!(first_export(variables).await, expected, "{variables:?}");
+    }
+}
+
 #[tokio::test]
 async fn unusable_collector_causes_only_a_warning() {
     for collector in ["not a URL", "grpc://127.0.0.1:4317", "https://127.0.0.1:1"] {

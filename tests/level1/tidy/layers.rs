@@ -24,10 +24,18 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["core", "planted", "invariant", "random", "latency", "clock"],
     ),
     ("migration", &["core", "storage::history"]),
-    ("config", &["core"]),
+    ("config", &["core", "client::text"]),
     (
         "network",
-        &["core", "planted", "random", "slice", "clock", "config"],
+        &[
+            "core",
+            "planted",
+            "random",
+            "slice",
+            "clock",
+            "config",
+            "client::text",
+        ],
     ),
     (
         "consensus",
