@@ -34,8 +34,8 @@ const SECTIONS: &[(&str, &str)] = &[
     ),
     (
         "Raft, disk latency and network latency",
-        "term is_leader revision last_log committed applied snapshot purged feature_level \
-         disk_stalled wal_ peer_",
+        "members term is_leader revision last_log committed applied snapshot purged \
+         feature_level disk_stalled wal_ peer_",
     ),
     ("Usage and quotas per access token", "token_"),
 ];
@@ -48,8 +48,6 @@ pub(super) async fn page() -> String {
         let lease = caller.acquire(&session, "busy", 0).await;
         caller.release(&lease).await;
     }
-    // The metric that counts errors appears only after the first error.
-    cluster.api(1).get("/nothing").await.unwrap();
     let node = wait_for("a snapshot", TIMEOUT, async || {
         let metrics = metrics(cluster.api(1).url()).await;
         // `purged_index` is the last metric to appear.
