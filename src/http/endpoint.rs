@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use axum::http::header::{ALLOW, AUTHORIZATION, CONNECTION};
 use axum::http::{HeaderValue, Method, StatusCode};
 use futures_util::FutureExt;
-use lockring_client::wire::ErrorCode;
+use lockring_client::wire::{ErrorCode, route};
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -66,7 +66,8 @@ impl Resource {
         let is_head = call.method == Method::HEAD;
         let method = if is_head { &Method::GET } else { &call.method };
         let Some(endpoint) = self.0.iter().find(|endpoint| endpoint.method == method) else {
-            return call.client.api.finish(self.other_method(&call.method));
+            let api = call.client.api;
+            return api.finish(self.other_method(&api, call.method).await);
         };
 
         let started = Instant::now();
@@ -76,7 +77,7 @@ impl Resource {
     }
 
     /// Responds to `OPTIONS`, and to methods that the path does not support.
-    fn other_method(&self, method: &Method) -> Result<Success, ApiError> {
+    async fn other_method(&self, api: &Api, method: Method) -> Result<Success, ApiError> {
         let mut methods: Vec<_> = self.0.iter().map(|it| it.method.as_str()).collect();
         if methods.contains(&"GET") {
             methods.push("HEAD");
@@ -85,6 +86,10 @@ impl Resource {
         let allow = methods.join(", ");
 
         if method == Method::OPTIONS {
+            // The default health check of HAProxy uses `OPTIONS`.
+            if self.0.iter().any(|it| it.operation.path == route::READYZ) {
+                Box::pin(api.service.ready()).await?;
+            }
             return Ok(Success::no_content().text_header(ALLOW, &allow));
         }
         let method = truncate(method.as_str());

@@ -1,17 +1,21 @@
 """What the SQL files of `docs/guides/sql` refuse, and the limits that the page names."""
 
+import re
 from contextlib import nullcontext
 from types import SimpleNamespace
 
 from database import (
     CALL,
     IS_POSTGRESQL,
+    KIND,
     LATER_HOLDER,
     NOT_ENTERED,
+    PAGE,
     STALE_SNAPSHOT,
     Case,
     enter,
     example,
+    install,
     main,
     only_innodb,
     only_mariadb,
@@ -70,6 +74,59 @@ class Transactions(Case):
             self.assertEqual(self.db.run("SELECT timeout FROM lockring.fences"), used)
             self.assertEqual(self.db.run("SHOW lock_timeout"), own)
             self.db.run("ROLLBACK")
+
+
+class Installation(Case):
+    def test_names_that_differ_in_case_or_trailing_spaces_are_different_locks(self) -> None:
+        names = ["a", "a ", "a  ", "A", "b ", "b"]
+        self.db.run(*(enter(name, 100 - index) for index, name in enumerate(names)))
+        self.assertEqual(self.db.run("SELECT count(*) FROM lockring.fences"), len(names))
+
+    def test_running_the_file_again_keeps_tokens_and_protection(self) -> None:
+        self.db.run(enter("invoices/1", 20), prune(-60), enter("invoices/7", 34))
+        install()
+        for name, fence in [("invoices/1", 19), ("invoices/7", 33)]:
+            with self.refused(LATER_HOLDER):
+                self.db.run(enter(name, fence))
+        with self.refused(NOT_ENTERED):
+            self.db.run(WRITE)
+        self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
+
+    def test_table_is_unprotected_as_the_page_says(self) -> None:
+        pattern = r"SELECT lockring.unprotect.*" if IS_POSTGRESQL else r"DROP TRIGGER .*"
+        statements = re.findall(pattern, PAGE)
+        self.db.run(*(map(str.lower, statements) if KIND == "mysql" else statements))
+        self.db.run(WRITE, protect("invoices"))
+        with self.refused(NOT_ENTERED):
+            self.db.run(WRITE)
+
+    @only_mariadb
+    def test_upgrade_keeps_a_shared_token_for_each_of_its_names(self) -> None:
+        self.db.run(
+            "ALTER TABLE lockring.fences MODIFY name VARCHAR(512) COLLATE utf8mb4_bin",
+            "INSERT INTO lockring.fences VALUES ('a ', 34, NOW(), 0), ('b', 34, NOW(), 0)",
+            "SET @lockring_checked = _utf8mb4'earlier' COLLATE utf8mb4_bin",
+        )
+        install()
+        for name in ["a", "a ", "a  ", "b", "b "] * 2:
+            with self.subTest(name), self.refused(LATER_HOLDER):
+                self.db.run(enter(name, 33))
+        self.db.run(enter("b", 100), enter("b  ", 34))
+        self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
+
+    @only_mariadb
+    def test_enter_with_autocommit_leaves_no_probe(self) -> None:
+        count = "SELECT count(*) FROM lockring.probes FOR SYSTEM_TIME ALL"
+        before = self.db.run(count)
+        self.assertEqual(self.db.run(enter("invoices/7", 34), count), before)
+
+    @only_mariadb
+    def test_probe_of_an_interrupted_call_does_not_break_the_connection(self) -> None:
+        self.db.run("INSERT INTO lockring.probes (connection) VALUES (CONNECTION_ID())")
+        self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
+        with self.refused(NOT_ENTERED):
+            self.db.run(WRITE)
+        self.assertEqual(self.total(), 1)
 
 
 class Snapshots(Case):
@@ -133,14 +190,81 @@ class WaysAroundPostgresql(Case):
         )
         self.assert_protected("INSERT INTO first VALUES (1)", "TRUNCATE first")
         self.assert_protected("INSERT INTO second VALUES (2)", "INSERT INTO years VALUES (2)")
-        self.db.run("TRUNCATE second", protect("years"))
         self.assert_protected("TRUNCATE second")
+
+    def test_tables_stay_protected_when_they_are_attached_or_detached(self) -> None:
+        self.db.run(
+            "CREATE TABLE days (day int) PARTITION BY LIST (day)",
+            "CREATE TABLE archive (day int) PARTITION BY LIST (day)",
+            "CREATE TABLE monday (day int)",
+            protect("days"),
+            "ALTER TABLE days ATTACH PARTITION monday FOR VALUES IN (1)",
+        )
+        own = ["INSERT INTO monday VALUES (1)", "TRUNCATE monday"]
+        self.assert_protected(*own)
+        self.db.run("ALTER TABLE days DETACH PARTITION monday")
+        self.assert_protected(*own)
+        self.db.run("ALTER TABLE archive ATTACH PARTITION monday FOR VALUES IN (1)")
+        self.assert_protected("INSERT INTO archive VALUES (1)")
+        self.db.run(
+            "ALTER TABLE archive DETACH PARTITION monday",
+            "ALTER TABLE days ATTACH PARTITION monday FOR VALUES IN (1)",
+            "ALTER TABLE archive ATTACH PARTITION days DEFAULT",
+        )
+        self.assert_protected("INSERT INTO archive VALUES (1)", "TRUNCATE archive")
+
+    def test_cached_plan_does_not_remember_enter(self) -> None:
+        self.db.run(
+            "CREATE TABLE weeks (week int) PARTITION BY LIST (week)",
+            "CREATE TABLE any_week PARTITION OF weeks DEFAULT",
+            protect("any_week"),
+            "CREATE PROCEDURE add_week() LANGUAGE plpgsql"
+            " AS 'BEGIN INSERT INTO weeks VALUES (1); END'",
+        )
+        for _ in range(10):
+            self.assert_protected("CALL add_week()")
+
+    def test_rows_of_a_statement_are_not_checked_one_by_one(self) -> None:
+        self.db.run(
+            "CREATE TABLE hours (hour int) PARTITION BY LIST (hour)",
+            "CREATE TABLE any_hour PARTITION OF hours DEFAULT",
+            protect("hours"),
+        )
+        self.db.run("SET track_functions = 'pl'", "BEGIN", enter("invoices/7", 34))
+        self.db.run("INSERT INTO hours SELECT generate_series(1, 1000)")
+        calls = "SELECT calls FROM pg_stat_xact_user_functions WHERE funcname = 'has_entered'"
+        self.assertLess(self.db.run(calls), 10)
+
+    def test_unprotect_covers_partitions(self) -> None:
+        self.db.run(
+            "CREATE TABLE months (month int) PARTITION BY LIST (month)",
+            "CREATE TABLE any_month PARTITION OF months DEFAULT",
+            protect("months"),
+            "SELECT lockring.unprotect('months')",
+            "INSERT INTO months VALUES (1); INSERT INTO any_month VALUES (2)",
+        )
+        self.assertEqual(self.db.run("SELECT count(*) FROM months"), 2)
+
+    def test_upgrade_replaces_the_triggers_of_an_earlier_version(self) -> None:
+        check = "EXECUTE FUNCTION lockring.check('invoices/')"
+        self.db.run(
+            "DROP EVENT TRIGGER lockring",
+            "CREATE TABLE ages (age int) PARTITION BY LIST (age)",
+            f"CREATE TRIGGER lockring BEFORE INSERT ON ages FOR EACH STATEMENT {check}",
+            f"CREATE TRIGGER lockring_rows AFTER INSERT ON ages FOR EACH ROW {check}",
+            "CREATE TABLE any_age PARTITION OF ages DEFAULT",
+        )
+        # Without the event trigger, the rows of a new partition are still checked.
+        self.assert_protected("INSERT INTO any_age VALUES (1)")
+        install()
+        self.assert_protected("INSERT INTO any_age VALUES (1)", "TRUNCATE any_age")
+        slow = "SELECT count(*) FROM pg_trigger WHERE tgname ^@ 'lockring_rows' AND tgqual IS NULL"
+        self.assertEqual(self.db.run(slow), 0)
 
     def test_children_are_protected(self):
         self.db.run("CREATE TABLE bills (id int)", "CREATE TABLE paid () INHERITS (bills)")
         self.db.run(protect("bills"), "CREATE TABLE late () INHERITS (paid)")
         self.assert_protected("INSERT INTO paid VALUES (1)")
-        self.db.run("INSERT INTO late VALUES (1)", protect("bills"))
         self.assert_protected("INSERT INTO late VALUES (1)")
 
     def test_child_is_protected_from_writes_to_its_parent(self):
