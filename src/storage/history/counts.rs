@@ -78,6 +78,12 @@ impl Counts {
         }
     }
 
+    /// The total number of events by which the counters exceed their limits.
+    pub(super) fn total_excess(&self) -> u64 {
+        let excess = |index: &usize| self.above_limit(*index as u32);
+        self.over_limit.iter().map(excess).sum()
+    }
+
     /// Records which locks and groups exceed their limits, and by how many events.
     pub(super) fn compute_excess(&mut self) {
         // A counter's index is even or odd like its hashes, so the index can serve as a hash.

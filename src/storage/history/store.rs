@@ -70,6 +70,10 @@ const ROWS_EVICTED_MAX: usize = 8;
 const ROWS_COMPACTED_MAX: usize = 4;
 /// Like [`ROWS_COMPACTED_MAX`], but limits the rows that compaction examines.
 const ROWS_EXAMINED_MAX: usize = 256;
+/// A compaction pass starts only when it can delete more than `events_max` divided by this. A pass
+/// examines all rows, and rewrites each row from which it deletes an event, so frequent small passes
+/// would cost many times as much as writing the events.
+const PASS_SHARE_DIVISOR: u64 = 32;
 /// The number of events after which a query stops reading, even if its page is not full. With the
 /// default limits, the whole history has fewer.
 const READ_EVENTS_MAX: usize = 300_000;
@@ -324,14 +328,6 @@ impl Store {
         self.options.events_max / 8 * 9
     }
 
-    /// The number of events above which a compaction pass starts: 33/32 of `events_max`.
-    ///
-    /// A pass rewrites each row from which it deletes an event. If passes started at `events_max`,
-    /// each would have little to delete, and they would rewrite the same rows over and over.
-    const fn compaction_threshold(&self) -> u64 {
-        self.options.events_max + self.options.events_max / 32
-    }
-
     /// The number of events above which compaction is falling behind: 17/16 of `events_max`.
     ///
     /// That is halfway to [`Self::eviction_threshold`]. Compaction must then catch up, because
@@ -389,7 +385,7 @@ impl Store {
         }
 
         if state.compaction_cursor == 0 || !state.counts.has_excess() {
-            if state.events <= self.compaction_threshold() {
+            if state.counts.total_excess() <= self.options.events_max / PASS_SHARE_DIVISOR {
                 return Ok(());
             }
             state.compaction_cursor = 0;
