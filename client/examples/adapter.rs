@@ -27,6 +27,8 @@ struct Command {
     of: Option<u64>,
     name: String,
     others: Vec<String>,
+    alternatives: Vec<String>,
+    text: String,
     value: String,
     ttl_ms: Option<u64>,
     wait_ms: Option<u64>,
@@ -140,6 +142,7 @@ async fn count(client: Client, command: Command, inside: Arc<AtomicU32>) -> Resu
 fn result(result: Result<(), Error>) -> Value {
     match result {
         Ok(()) => json!({}),
+        Err(error @ Error::Lost(_)) => json!({ "error": error.to_string(), "is_lost": true }),
         Err(error) => json!({ "error": error.to_string() }),
     }
 }
@@ -181,7 +184,9 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
 
     let fence = lock.fence(&acquire.name);
     let index = lock.index(&acquire.name);
-    answer(id, json!({ "fence": fence, "index": index }));
+    let mut fields = lock.state(&acquire.name);
+    fields["index"] = index.into();
+    answer(id, fields);
     hold(lock, &acquire, &mut commands).await;
 
     // Releasing consumes the guard, so a released lock cannot be queried. Report it as invalid.
@@ -212,10 +217,25 @@ async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Co
         let Some(command) = command else { return };
 
         match &*command.action {
-            "state" => {
-                let valid = lock.is_valid();
-                let fence = lock.fence(&acquire.name);
-                answer(command.id, json!({ "valid": valid, "fence": fence }));
+            "state" => answer(command.id, lock.state(&acquire.name)),
+            "save" => {
+                let saved = match &lock {
+                    Held::Lock(guard) => guard.save(&command.text).await,
+                    Held::Locks(guard) => guard.save(&acquire.name, &command.text).await,
+                };
+                answer(command.id, result(saved));
+            }
+            "clear" => {
+                let cleared = match &lock {
+                    Held::Lock(guard) => guard.clear_checkpoint().await,
+                    Held::Locks(guard) => guard.clear_checkpoint(&acquire.name).await,
+                };
+                answer(command.id, result(cleared));
+            }
+            "finish" => {
+                let Held::Lock(guard) = lock else { return };
+                let released = guard.save_and_release(&command.text).await;
+                return answer(command.id, result(released));
             }
             "drop" => return answer(command.id, json!({ "destructor": true })),
             "release" => return answer(command.id, result(lock.release().await)),
@@ -263,6 +283,9 @@ impl Held {
         }
         let request = match &*command.action {
             "campaign" => client.campaign(name, &command.value),
+            _ if !command.alternatives.is_empty() => {
+                client.lock_any([name].into_iter().chain(&command.alternatives))
+            }
             _ => client.lock(name).mode(mode),
         };
         with_options(request, command).await.map(Self::Lock)
@@ -282,11 +305,13 @@ impl Held {
         }
     }
 
-    fn is_valid(&self) -> bool {
-        match self {
-            Self::Lock(guard) => guard.is_valid(),
-            Self::Locks(guard) => guard.is_valid(),
-        }
+    fn state(&self, name: &str) -> Value {
+        let (lock, valid, checkpoint) = match self {
+            Self::Lock(guard) => (guard.name(), guard.is_valid(), guard.checkpoint()),
+            Self::Locks(guard) => (name, guard.is_valid(), guard.checkpoint(name)),
+        };
+        let fence = self.fence(name);
+        json!({ "lock": lock, "fence": fence, "valid": valid, "checkpoint": checkpoint })
     }
 
     async fn lost(&self) -> LostCause {

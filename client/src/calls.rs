@@ -15,15 +15,18 @@ use crate::countdown::millis;
 use crate::error::Error;
 use crate::session::{self, Sessions};
 use crate::transport::acquire::Acquiring;
+use crate::transport::checkpoint::with_current_version;
 use crate::transport::connection::{Connection, Method};
 use crate::transport::request::to_json;
 use crate::transport::result::from_json;
 use crate::wire::{
-    Acquire, AcquireAll, AddNode, Break, Broken, ChangeSlots, Check, Closed, Cluster, ConfirmSlots,
-    DrainMember, ErrorCode, Granted, GrantedAll, HistoryPage, HistoryQuery, InitCluster, JoinRing,
-    Lock, LockPage, LocksQuery, Lookup, LookupQuery, NewLeader, OpenSession, Opened, Release,
-    Released, Renewed, Revoke, Revoking, Ring, RingChanged, RingList, Session, SessionPage,
-    SessionsQuery, SetValue, Top, TopQuery, TransferLeader, ValueSet, Why, WhyQuery, route,
+    Acquire, AcquireAll, AcquireAny, AddNode, Break, Broken, ChangeSlots, Check, Checkpoint,
+    CheckpointDeleted, CheckpointPage, CheckpointSaved, CheckpointsQuery, Closed, Cluster,
+    ConfirmSlots, DeleteCheckpointQuery, DrainMember, ErrorCode, Granted, GrantedAll, HistoryPage,
+    HistoryQuery, InitCluster, JoinRing, Lock, LockPage, LocksQuery, Lookup, LookupQuery,
+    NewLeader, OpenSession, Opened, Release, Released, Renewed, Revoke, Revoking, Ring,
+    RingChanged, RingList, SaveCheckpoint, Session, SessionPage, SessionsQuery, SetValue, Top,
+    TopQuery, TransferLeader, ValueSet, Why, WhyQuery, route,
 };
 
 /// The administrative API of a cluster, returned by [`Client::admin`].
@@ -91,16 +94,15 @@ calls! {
     fn acquire_locks(acquire: &AcquireAll) -> GrantedAll
         = Post(route::ACQUIRE.to_owned(), acquire);
 
-    /// Releases a lock. Fails with `fence_stale` if the lease has ended.
-    #[doc(hidden)]
-    fn release_lock(lock: &str, release: &Release) -> Released
-        = Post(route::release(valid_name(lock)?), release);
-
     /// Gets a lock's state, holders and queue. A lock that is not in use has the state `free`.
     fn get_lock(lock: &str) -> Lock = Get(route::lock(valid_name(lock)?));
 
     /// Lists the locks in use, one page at a time.
     fn list_locks(filter: &LocksQuery) -> LockPage = Get(with_query(route::LOCKS, filter));
+
+    /// Lists checkpoints, one page at a time.
+    fn list_checkpoints(filter: &CheckpointsQuery) -> CheckpointPage
+        = Get(with_query(route::CHECKPOINTS, filter));
 
     /// Sets the value of a lease. Fails with `fence_stale` if the lease has ended.
     #[doc(hidden)]
@@ -214,6 +216,12 @@ calls! {
         &Break { reason: parse_reason(reason)?, fence: Some(fence) }
     );
 
+    /// Deletes the checkpoint of a lock without holding the lock. With a `version`, fails with
+    /// `version_stale` if the checkpoint has changed since.
+    fn delete_checkpoint(lock: &str, version: Option<u64>) -> CheckpointDeleted = Delete(
+        with_query(&route::checkpoint(valid_name(lock)?), &DeleteCheckpointQuery { version })
+    );
+
     /// Gets the history of a lock, one page at a time.
     fn lock_history(lock: &str, filter: &HistoryQuery) -> HistoryPage
         = Get(with_query(&route::history(valid_name(lock)?), filter));
@@ -288,15 +296,73 @@ impl Client {
         }
     }
 
+    /// Gets the checkpoint of a lock without holding the lock, or `None` if it has none.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the name is invalid, the client is closed, or the cluster rejects
+    /// the request or cannot be reached.
+    pub async fn get_checkpoint(&self, lock: &str) -> Result<Option<Checkpoint>, Error> {
+        self.sessions().check_open()?;
+        let path = route::checkpoint(valid_name(lock)?);
+        let mut request = self.transport().request(Method::Get, path, Vec::new());
+        match self.transport().call(&mut request, from_json).await {
+            Ok(response) => Ok(Some(response.body)),
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes a checkpoint in a raw session. If the version is stale, uses the current one.
+    #[doc(hidden)]
+    pub async fn save_checkpoint(
+        &self,
+        lock: &str,
+        save: &SaveCheckpoint,
+    ) -> Result<CheckpointSaved, Error> {
+        self.sessions().check_open()?;
+        let transport = self.transport();
+        let path = route::checkpoint(valid_name(lock)?);
+        with_current_version(save.version, |version| {
+            let save = save.clone();
+            let body = to_json(&SaveCheckpoint { version, ..save });
+            let mut request = transport.request(Method::Put, path.clone(), body);
+            async move { Ok(transport.call(&mut request, from_json).await?.body) }
+        })
+        .await
+    }
+
+    /// Releases a lock. Fails with `fence_stale` if the lease has ended.
+    #[doc(hidden)]
+    pub async fn release_lock(&self, lock: &str, release: &Release) -> Result<Released, Error> {
+        self.sessions().check_open()?;
+        self.transport().release(valid_name(lock)?, release).await
+    }
+
     /// Acquires a lock, waiting in its queue for up to `acquire.wait_ms`. If the future is dropped,
     /// the session may still be granted the lock.
     #[doc(hidden)]
     pub async fn acquire_lock(&self, lock: &str, acquire: &Acquire) -> Result<Granted, Error> {
+        let path = route::acquire(valid_name(lock)?);
+        self.acquire(path, to_json(acquire), acquire.wait_ms).await
+    }
+
+    /// Like [`Self::acquire_lock`], for any one lock of a list.
+    #[doc(hidden)]
+    pub async fn acquire_any_lock(&self, acquire: &AcquireAny) -> Result<Granted, Error> {
+        let path = route::ACQUIRE_ANY.to_owned();
+        self.acquire(path, to_json(acquire), acquire.wait_ms).await
+    }
+
+    async fn acquire(
+        &self,
+        path: String,
+        body: Vec<u8>,
+        wait_ms: Option<u64>,
+    ) -> Result<Granted, Error> {
         self.sessions().check_open()?;
         let transport = self.transport();
-        let path = route::acquire(valid_name(lock)?);
-        let request = transport.request(Method::Post, path, to_json(acquire));
-        let wait = Duration::from_millis(acquire.wait_ms.unwrap_or(0));
+        let request = transport.request(Method::Post, path, body);
+        let wait = Duration::from_millis(wait_ms.unwrap_or(0));
         let (_sent, granted) = Acquiring::new(transport, request, wait).grant().await?;
         Ok(granted)
     }

@@ -18,7 +18,8 @@
 //! and returns a [`LockGuard`], whose fencing token never changes. [`LockGuard::run`] cancels your
 //! work if the lock is lost. A lock can also be held in shared mode or used as a semaphore, and
 //! multiple locks can be [acquired together](Client::lock_all). For leader election, use
-//! [`Client::campaign`].
+//! [`Client::campaign`]. [`Client::lock_any`] takes any free lock of a pool, and
+//! [`LockGuard::save`] leaves a checkpoint for the lock's next holder.
 //!
 //! The resource that the lock protects must check the fencing token of each write. See the
 //! [`fence`] module.

@@ -23,7 +23,8 @@
 //! same number again while the commands run. The remaining work is due immediately
 //! ([`Machine::next_deadline`]), and subsequent entries perform it. Until then, the leases are
 //! treated as held, but a command for one of the affected locks first removes that lock's ended
-//! leases. Similarly, a lock with thousands of shared waiters is granted in batches.
+//! leases. Similarly, a lock with thousands of shared waiters is granted in batches. A wait for any
+//! of several locks leaves all of its queues at once, and each queue counts toward these limits.
 //!
 //! *Order within a revision.* First, the command runs or the expiration is handled, which may free
 //! locks. If this step ends the lease or the waiter for which a single-lease session was opened,
@@ -137,12 +138,16 @@ impl Machine {
             return reply;
         }
 
-        let alive = rules
+        let mut alive = rules
             .sender
             .session()
             .map_or(Ok(()), |session| self.check_alive(session));
-        if let (Op::Close(close), Err(_)) = (op, &alive) {
-            self.close_unknown(close.session);
+        match (op, &alive) {
+            (Op::Close(close), Err(_)) => self.close_unknown(close.session),
+            (Op::SaveCheckpoint(_), _) if planted::is(Plant::UnfencedCheckpoint) => alive = Ok(()),
+            // A writer only needs to know that it is not the holder, whatever the reason.
+            (Op::SaveCheckpoint(save), Err(_)) => alive = Err(self.fence_stale(&save.lock)),
+            _ => {}
         }
         self.effects.limits.quotas = *quotas;
         if planted::is(Plant::NoQuotaCheck) {

@@ -5,7 +5,7 @@
 //! tests compare them with freshly built indexes. When a snapshot is loaded, the indexes are built
 //! from the rows and do not need to be checked.
 //!
-//! The audit covers the invariants I1 to I6, I8 and I13 to I15 in `lib.rs`, and the ring
+//! The audit covers the invariants I1 to I6, I8 and I13 to I17 in `lib.rs`, and the ring
 //! invariants, to the extent that they can be verified from a single state. Tests check the rest
 //! on sequences of states.
 
@@ -15,7 +15,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use crate::fence::Fence;
-use crate::limits::RINGS_MAX;
+use crate::limits::{LOCKS_PER_ACQUIRE_MAX, RINGS_MAX};
 use crate::lock::{self, Lease, Lock, Waiter};
 use crate::machine::Machine;
 use crate::mode::Mode;
@@ -44,6 +44,8 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
     sessions.ended.rows.audit()?;
     locks.rows.audit()?;
     locks.leases.audit()?;
+    machine.checkpoints.rows.audit()?;
+    machine.checkpoints.deletions.audit()?;
 
     let derived = lock::Table::rebuild(locks.rows.clone());
     let same = derived.as_ref() == Some(locks);
@@ -96,6 +98,7 @@ pub(crate) fn audit_rows(machine: &Machine) -> Result<(), String> {
     let distinct = fences.windows(2).all(|pair| pair[0] < pair[1]);
     check(distinct, "I2: two leases have one fence")?;
 
+    audit_checkpoints(machine)?;
     audit_dedup(machine)?;
     for (id, session) in sessions.rows.iter() {
         audit_session(machine, *id, session)
@@ -135,7 +138,8 @@ fn audit_dedup(machine: &Machine) -> Result<(), String> {
         .flat_map(|(_, lock)| lock.waiters())
         .map(|waiter| waiter.ticket)
         .collect();
-    let distinct = tickets.len() == locks.waits_len();
+    let further = locks.waits().filter(|(_, it)| it.spec.choice > Some(0));
+    let distinct = tickets.len() + further.count() == locks.waits_len();
     check(distinct, "two waits have one ticket")?;
     let known = dedup.tickets().all(|ticket| tickets.contains(&ticket));
     check(known, "a waiting call is in no queue")?;
@@ -163,6 +167,7 @@ fn audit_lock(machine: &Machine, name: &LockName, lock: &Lock) -> Result<(), Str
         check(later, "I13: its queue is not in the order of arrival")?;
         before = Some(waiter);
         audit_waiter(machine, waiter)?;
+        audit_list(machine, name, waiter)?;
         let holds_none = lock.leases().iter().all(|l| l.session != waiter.session);
         check(holds_none, "I5: a holder waits for it")?;
     }
@@ -253,6 +258,56 @@ fn audit_waiter(machine: &Machine, waiter: &Waiter) -> Result<(), String> {
     check(session.is_some(), "I3: a waiter has no session")
 }
 
+/// Checks I17: the waiters of a request for any of several locks are complete, and agree.
+fn audit_list(machine: &Machine, name: &LockName, waiter: &Waiter) -> Result<(), String> {
+    let mut list = machine.locks.list_of(waiter.ticket).peekable();
+    let first = list.peek().copied();
+    let Some(choice) = waiter.spec.choice else {
+        return check(first.is_none(), "two waits have one ticket");
+    };
+    let is_listed = list.nth(choice.into()) == Some(name);
+    check(is_listed, "I17: a waiter of a list is missing")?;
+
+    let mut expected = waiter.clone();
+    expected.spec.choice = Some(0);
+    let first = first.and_then(|first| machine.locks.waiter(first, waiter.ticket));
+    let agrees = first.is_some_and(|(_, first)| *first == expected);
+    check(agrees, "I17: the waiters of a list differ")?;
+    let fits = usize::from(choice) < LOCKS_PER_ACQUIRE_MAX;
+    check(fits, "a list has too many locks")
+}
+
+/// Checks I16, to the extent that one state shows it.
+fn audit_checkpoints(machine: &Machine) -> Result<(), String> {
+    let is_past = |version| (1..=machine.revision).contains(&version);
+    for (_, checkpoint) in machine.checkpoints.rows.iter() {
+        let granted = checkpoint.fence.number() <= machine.fence_counter.last();
+        check(granted, "I16: a checkpoint's fence was never granted")?;
+        let past = is_past(checkpoint.version) && checkpoint.saved_at <= machine.clock;
+        check(past, "I16: a checkpoint was written in the future")?;
+    }
+
+    let deletions = &machine.checkpoints.deletions;
+    let mut with_lease = 0;
+    for (name, lock) in machine.locks.rows.iter() {
+        for lease in lock.leases() {
+            let checkpoint = machine.checkpoint(name);
+            let is_fenced = checkpoint.is_none_or(|checkpoint| {
+                let is_own = checkpoint.fence == lease.fence && lease.mode() == Mode::Exclusive;
+                is_own || (checkpoint.fence < lease.fence && checkpoint.saved_at <= lease.since())
+            });
+            check(is_fenced, "I16: a checkpoint was not written by the holder")?;
+            if let Some(version) = deletions.get(&lease.fence) {
+                let is_deleted = checkpoint.is_none() && is_past(*version);
+                check(is_deleted, "I16: a deleted checkpoint exists")?;
+                with_lease += 1;
+            }
+        }
+    }
+    let is_complete = with_lease == deletions.len();
+    check(is_complete, "I16: a deletion has outlived its lease")
+}
+
 /// Checks that every live member has a live session (I3 for rings).
 fn audit_ring(machine: &Machine, ring: &Ring) -> Result<(), String> {
     for member in ring.members.values().filter(|member| member.is_alive()) {
@@ -293,9 +348,9 @@ fn audit_session(machine: &Machine, id: SessionId, session: &Session) -> Result<
             check(held, "I3: it has lost the lease that it was opened for")
         }
         State::Waiting(lock) => {
-            let ends_with_wait = locks
-                .wait_of(id, lock)
-                .is_some_and(|(_, waiter)| waiter.until == session.expires_at);
+            let ends_with_wait = locks.wait_of(id, lock).is_some_and(|(_, waiter)| {
+                waiter.until == session.expires_at && waiter.spec.choice <= Some(0)
+            });
             check(
                 ends_with_wait,
                 "it does not end with the wait that it was opened for",

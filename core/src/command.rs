@@ -7,8 +7,10 @@
 mod abandon;
 mod acquire;
 mod acquire_all;
+mod any_of;
 mod break_lock;
 mod by_lock;
+mod checkpoint;
 mod close;
 mod end_session;
 mod keys;
@@ -45,8 +47,10 @@ use crate::usage::Usage;
 pub use abandon::Abandon;
 pub use acquire::{Acquire, Acquirer};
 pub use acquire_all::{AcquireAll, Want, Wants};
+pub use any_of::AnyOf;
 pub use break_lock::Break;
 use by_lock::{ByLock, ForLock};
+pub use checkpoint::{CheckpointWrite, DeleteCheckpoint, SaveCheckpoint};
 pub use close::{Close, CloseCause};
 pub use end_session::EndSession;
 #[cfg(test)]
@@ -159,6 +163,10 @@ pub enum Op {
     Keys(Keys),
     /// Releases a reclaimable lease by its owner label.
     ReleaseByOwner(ReleaseByOwner),
+    /// Writes or deletes a checkpoint on behalf of the lock's holder.
+    SaveCheckpoint(SaveCheckpoint),
+    /// Deletes a checkpoint on behalf of an operator.
+    DeleteCheckpoint(DeleteCheckpoint),
 }
 
 impl Entry {
@@ -208,6 +216,8 @@ impl Op {
             Self::Ring(op) => op,
             Self::Keys(op) => op,
             Self::ReleaseByOwner(op) => op,
+            Self::SaveCheckpoint(op) => op,
+            Self::DeleteCheckpoint(op) => op,
         }
     }
 

@@ -100,7 +100,7 @@ pub enum EventData {
         /// The ID of the waiter.
         ticket: u64,
         /// The rejection that the queued requests received. `None` if the caller abandoned the
-        /// waiter.
+        /// waiter, or was granted another lock of its list.
         refusal: Option<Refusal>,
         /// How long the session waited in the queue, in milliseconds.
         waited_ms: u64,

@@ -24,6 +24,7 @@
 //! | 0 | None |
 //! | 1 | `fence` in `Break` and `Revoke`; `reclaim` in `Acquire`; `ReleaseByOwner` |
 //! | 2 | `majority_clock` in `Entry`; `arrived` in `Acquire`; `Opening`; history rows in pieces |
+//! | 2 | Checkpoints; `any` in `Acquire` and `Abandon`; no periods on permits |
 
 use crate::planted::{self, Plant};
 
@@ -36,6 +37,10 @@ pub const ORDERED_RECLAIM: u8 = 2;
 /// The level that adds [`crate::Acquirer::Opening`], and with it the records of unknown and of lost
 /// sessions.
 pub const OPENING_ACQUIRE: u8 = 2;
+/// The level that adds [checkpoints](crate::Checkpoint).
+pub const CHECKPOINTS: u8 = 2;
+/// The level that adds [`crate::Acquire::any`], which replaces periods on permits.
+pub const ANY_OF: u8 = 2;
 
 /// The fields and variants that were appended to the types that nodes store or send: the level,
 /// the name of the type, and the name of the addition.
@@ -53,15 +58,31 @@ pub const ADDITIONS: &[(u8, &str, &str)] = &[
     (1, "Revoke", "fence"),
     (1, "Session", "is_reclaimable"),
     (1, "SessionEndCause", "Reclaimed"),
+    (2, "Abandon", "any"),
+    (2, "Acquire", "any"),
     (2, "Acquire", "arrived"),
     (2, "AcquireAll", "open"),
     (2, "Acquirer", "Opening"),
     (2, "Delay", "lock_delay_until"),
     (2, "Entry", "majority_clock"),
+    (2, "Grant", "choice"),
+    (2, "Header", "checkpoints"),
+    (2, "Header", "deletions"),
     (2, "Header", "downtime"),
+    (2, "LeaseSpec", "choice"),
+    (2, "Op", "DeleteCheckpoint"),
+    (2, "Op", "SaveCheckpoint"),
+    (2, "Outcome", "CheckpointDeleted"),
+    (2, "Outcome", "CheckpointSaved"),
     (2, "Pong", "wall_ms"),
+    (2, "Refusal", "NotExclusive"),
     (2, "Refusal", "Overtaken"),
+    (2, "Refusal", "PeriodOnPermits"),
     (2, "Refusal", "SessionExists"),
+    (2, "Refusal", "VersionStale"),
+    (2, "Refusal", "WaitConflict"),
+    (2, "Release", "checkpoint"),
+    (2, "ReleaseByOwner", "checkpoint"),
     (2, "Session", "opened"),
 ];
 

@@ -31,6 +31,7 @@
 //!     value: String::new(),
 //!     reclaim: false,
 //!     arrived: None,
+//!     any: None,
 //! });
 //! // The leader of term 1 creates this entry when the cluster time is 1 s.
 //! let entry = Entry {
@@ -52,6 +53,7 @@
 //!         expires_at: ClusterTime(11_000),
 //!         hold_until: None,
 //!         has_replaced: false,
+//!         choice: 0,
 //!     })
 //! );
 //!
@@ -105,6 +107,10 @@
 //!   the lease's total and never changes, and no two leases of a lock have the same index.
 //! - I15 A reclaimable session holds or waits for an exclusive lease. A lock has at most one such
 //!   session for each combination of access token and owner label.
+//! - I16 Only the exclusive holder of a lock writes its checkpoint, and each write replaces exactly
+//!   the version that it states. An older write therefore never overwrites a newer one.
+//! - I17 A request for any of several locks is either in the queues of all of them, or in none. It
+//!   is granted at most one of the locks.
 //!
 //! In production, the state machine checks I1, I2 and I14 before each grant, and checks that the
 //! time of each entry is not earlier than its clock. See [`Violation`].
@@ -123,8 +129,8 @@
 //! 1. `name`, `time`, `fence`, `mode`, [`limits`] and [`codec`]: basic types, constants, and the
 //!    binary encoding.
 //! 2. `outcome`, `event`, `view` and `violation`: the output of the state machine.
-//! 3. `session`, `lock`, `dedup`, `ring`, `deadlines`, `downtime` and `usage`: the tables. Most
-//!    tables are built on the copy-on-write map in `paged`.
+//! 3. `session`, `lock`, `checkpoint`, `dedup`, `ring`, `deadlines`, `downtime` and `usage`: the
+//!    tables. Most tables are built on the copy-on-write map in `paged`.
 //! 4. `machine`: the state, and the logic that multiple operations share.
 //! 5. `command`: the input of the state machine, and the implementation of each operation.
 //! 6. `apply`: applying a log entry.
@@ -141,6 +147,7 @@ extern crate std;
 
 mod apply;
 mod audit;
+mod checkpoint;
 pub mod codec;
 mod command;
 mod deadlines;
@@ -170,6 +177,7 @@ mod view;
 mod violation;
 
 pub use apply::ApplyResult;
+pub use checkpoint::{Checkpoint, CheckpointText};
 pub use command::*;
 pub use dedup::UNKNOWN_DIGEST;
 pub use event::{Event, EventData, LeaseEnd, LeaseTimes, Message, RingEvent};

@@ -17,6 +17,8 @@ pub const REQUEST_KEY_BYTES_MAX: usize = 64;
 pub const OWNER_BYTES_MAX: usize = 128;
 /// Maximum size of a lease value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024;
+/// Maximum size of a checkpoint, in bytes of UTF-8.
+pub const CHECKPOINT_BYTES_MAX: usize = 4096;
 /// Maximum size of a collection that a Redis client stores in a key, in bytes. A string is limited
 /// to 8 KiB.
 pub const KEY_VALUE_BYTES_MAX: usize = 128 * 1024;
@@ -58,7 +60,7 @@ pub const CLOCK_MS_MAX: u64 = 1 << 60;
 // Section: Memory for stored state
 
 /// Default of the `limits.stored_mib_max` setting: the maximum memory that the cluster's sessions,
-/// locks and rings may use on each node, in MiB.
+/// locks, checkpoints and rings may use on each node, in MiB.
 pub const STORED_MIB_DEFAULT: u64 = 512;
 /// Default of an access token's `stored_mib_max` quota, in MiB.
 pub const TOKEN_STORED_MIB_DEFAULT: u32 = 128;
@@ -76,7 +78,8 @@ pub const WAITERS_PER_LOCK_MAX: usize = 10_000;
 pub const HOLDERS_PER_LOCK_MAX: usize = 10_000;
 /// Maximum number of permits of a semaphore.
 pub const PERMITS_MAX: u32 = 1_000_000;
-/// Maximum number of locks that one request can acquire atomically.
+/// Maximum number of locks that one request can acquire atomically, or of which it can acquire any
+/// one.
 pub const LOCKS_PER_ACQUIRE_MAX: usize = 128;
 /// Maximum number of Redis keys in one operation in the Raft log. The Redis port has a lower limit
 /// for each request.
@@ -197,6 +200,8 @@ const _: () = {
     assert!(WAIT_MS_MAX <= TTL_MS_MAX);
     assert!(TTL_MS_MAX <= HOLD_MS_MAX);
     assert!(LOCKS_PER_ACQUIRE_MAX <= LEASES_PER_SESSION_MAX);
+    // The locks of a request are numbered with a `u8`.
+    assert!(LOCKS_PER_ACQUIRE_MAX < u8::MAX as usize);
     assert!(PAGE_ROWS_DEFAULT <= PAGE_ROWS_MAX);
     assert!(EXPIRED_PER_ENTRY <= ENDED_PER_ENTRY_MAX);
     assert!(IDEMPOTENCY_WINDOW_MIN <= IDEMPOTENCY_WINDOW_DEFAULT);

@@ -8,6 +8,7 @@
 //! - `grants`: starts and ends leases, and grants a freed lock to its next waiters.
 //! - `delays`: starts and ends lock delays and the periods of once-per-period jobs.
 //! - `waits`: adds waiters to the queues of locks, and removes them.
+//! - `checkpoints`: reads, writes and deletes checkpoints.
 //! - `sessions`: starts and ends sessions, including sessions that expire.
 //! - `expiry`: handles the deadlines that have passed, in chronological order.
 //! - `outages`: records periods without a working leader, to report them when a lease ends.
@@ -20,6 +21,7 @@
 //! The session, lock and deadline tables are independent of each other. Only [`Machine`] and the
 //! operations keep them consistent.
 
+mod checkpoints;
 mod dedup;
 mod delays;
 mod expiry;
@@ -37,6 +39,7 @@ mod wall_clock;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
+use crate::checkpoint;
 use crate::deadlines::Deadlines;
 use crate::dedup::DedupTable;
 use crate::downtime::Downtime;
@@ -72,6 +75,7 @@ pub struct Machine {
     pub(crate) dedup: DedupTable,
     pub(crate) sessions: session::Table,
     pub(crate) locks: lock::Table,
+    pub(crate) checkpoints: checkpoint::Table,
     pub(crate) rings: ring::Table,
     pub(crate) deadlines: Deadlines,
     pub(crate) usage: UsageTable,

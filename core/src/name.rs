@@ -139,7 +139,7 @@ fn check_string(text: &str, bytes: RangeInclusive<usize>) -> Result<(), Invalid>
 }
 
 /// Parses a string while deserializing it, so that no invalid value is created.
-struct ParseVisitor<T>(fn(&str) -> Result<T, Invalid>);
+pub(crate) struct ParseVisitor<T>(pub(crate) fn(&str) -> Result<T, Invalid>);
 
 impl<T> Visitor<'_> for ParseVisitor<T> {
     type Value = T;

@@ -83,6 +83,16 @@ pub enum Outcome {
     Refused(Refusal),
     /// The [`crate::Op::Keys`] transaction succeeded.
     KeysChanged,
+    /// The holder has written or deleted the checkpoint.
+    CheckpointSaved {
+        /// The version that the holder's next write must state.
+        version: u64,
+    },
+    /// An operator has deleted the checkpoint.
+    CheckpointDeleted {
+        /// Whether the lock had a checkpoint.
+        existed: bool,
+    },
 }
 
 /// The result of renewing one session.
@@ -114,6 +124,9 @@ pub struct Grant {
     /// Whether the request has [reclaimed](crate::Acquire::reclaim) an earlier lease. Set only in
     /// the outcome of that request.
     pub has_replaced: bool,
+    /// The index of the granted lock in [`crate::Acquire::locks`]. Set only in the outcome of that
+    /// request.
+    pub choice: u8,
 }
 
 /// Multiple leases that were granted atomically.
@@ -275,6 +288,20 @@ pub enum Refusal {
     Overtaken,
     /// The ID that the client has chosen for a new session belongs to a live session.
     SessionExists,
+    /// The checkpoint does not have the version that the request states.
+    VersionStale {
+        /// The current version.
+        version: u64,
+    },
+    /// The lease is not exclusive, so its holder cannot write the checkpoint.
+    NotExclusive,
+    /// The lease has only some permits of a semaphore, so its release cannot start a period.
+    PeriodOnPermits,
+    /// The session is already waiting for this lock, but with a different list of locks.
+    WaitConflict {
+        /// The lock.
+        lock: LockName,
+    },
 }
 
 impl From<RingRefusal> for Refusal {

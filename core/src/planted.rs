@@ -63,6 +63,10 @@ pub enum Plant {
     NoFenceFloor,
     /// A reclaim replaces a session that was opened after the reclaim had arrived.
     LateReclaim,
+    /// A checkpoint can be written without the lease.
+    UnfencedCheckpoint,
+    /// A request for any of several locks is granted one, and keeps waiting for another.
+    StaysInOtherQueue,
     /// Applying a release panics. This tests how a node shuts down if it cannot apply an entry.
     PanicInApply,
     /// Not a bug: the node behaves like the next version of lockring, with a higher feature level.
@@ -73,7 +77,7 @@ pub enum Plant {
 
 impl Plant {
     /// All injectable bugs.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 26] = [
         Self::NoFenceCheck,
         Self::NoOwnerCheck,
         Self::WallClockFence,
@@ -95,6 +99,8 @@ impl Plant {
         Self::ReclaimIgnoresOwner,
         Self::NoFenceFloor,
         Self::LateReclaim,
+        Self::UnfencedCheckpoint,
+        Self::StaysInOtherQueue,
         Self::PanicInApply,
         Self::NextLevel,
         Self::FirstLevel,
@@ -125,6 +131,8 @@ impl Plant {
             Self::ReclaimIgnoresOwner => "reclaim-ignores-owner",
             Self::NoFenceFloor => "no-fence-floor",
             Self::LateReclaim => "late-reclaim",
+            Self::UnfencedCheckpoint => "unfenced-checkpoint",
+            Self::StaysInOtherQueue => "stays-in-other-queue",
             Self::PanicInApply => "panic-in-apply",
             Self::NextLevel => "next-level",
             Self::FirstLevel => "first-level",

@@ -15,6 +15,8 @@
 //! sessions:  ID, owner, access token ID, TTL, state             ordered by ID
 //! locks:     name, leases, queue, delay                         ordered by name
 //! rings:     name, epoch, members, run-length encoded slots     ordered by name
+//! checkpoints: lock, text, version, fencing token, access token ID  ordered by lock
+//! deletions: fencing token, version                             ordered by fencing token
 //! ```
 //! Only the main fields of each row are shown. Everything after the version is encoded with
 //! [`codec`]. Deadlines and indexes are not stored, but are rebuilt from the rows when a snapshot
@@ -33,6 +35,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::audit_rows;
+use crate::checkpoint;
 use crate::codec;
 use crate::dedup::{DedupTable, Record, RecordLog, WaitingRows};
 use crate::digest::Digest;
@@ -70,6 +73,7 @@ pub struct FrozenState {
     sessions: session::Rows,
     locks: lock::Rows,
     rings: BTreeMap<RingName, Arc<Ring>>,
+    checkpoints: checkpoint::Table,
 }
 
 /// The snapshot header. See the module documentation for the format.
@@ -90,6 +94,9 @@ struct Header {
     locks: u64,
     rings: u64,
     downtime: Option<Downtime>,
+    /// This field and the next are the number of rows in the tables of the checkpoints.
+    checkpoints: u64,
+    deletions: u64,
 }
 
 /// What the header of a snapshot says about the state.
@@ -162,6 +169,8 @@ impl Machine {
                 locks: self.locks.rows.len() as u64,
                 rings: self.rings.rows.len() as u64,
                 downtime: self.downtime.clone(),
+                checkpoints: self.checkpoints.rows.len() as u64,
+                deletions: self.checkpoints.deletions.len() as u64,
             },
             waiting,
             outcomes,
@@ -169,6 +178,7 @@ impl Machine {
             sessions: self.sessions.rows.clone(),
             locks: self.locks.rows.clone(),
             rings: self.rings.rows.clone(),
+            checkpoints: self.checkpoints.clone(),
         }
     }
 
@@ -217,6 +227,12 @@ impl FrozenState {
         }
         for ring in self.rings.values() {
             writer.write(&**ring);
+        }
+        for row in self.checkpoints.rows.iter() {
+            writer.write(&row);
+        }
+        for row in self.checkpoints.deletions.iter() {
+            writer.write(&row);
         }
         if self.level > level::CURRENT {
             writer.write(&NEXT_LEVEL_ROW);
@@ -376,6 +392,10 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     let sessions = decoder.table(header.sessions)?;
     let locks = decoder.table(header.locks)?;
     let rings = decoder.rings(header.rings)?;
+    let checkpoints = checkpoint::Table {
+        rows: decoder.table(header.checkpoints)?,
+        deletions: decoder.table(header.deletions)?,
+    };
     if level > level::CURRENT {
         let row = decoder.next::<u64>();
         if row != Ok(NEXT_LEVEL_ROW) {
@@ -410,6 +430,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         locks: lock::Table::rebuild(locks)
             .ok_or(error("the leases or waiters are inconsistent"))?,
         rings: ring::Table::rebuild(rings, header.deleted_epoch),
+        checkpoints,
         ..Machine::default()
     };
     count_leases_and_waits(&mut machine)?;

@@ -24,6 +24,8 @@ const RECLAIMABLE_BYTES: usize = 192;
 const LEASE_BYTES: usize = 256;
 /// The fixed overhead of a waiter, excluding the lock name and the value.
 const WAIT_BYTES: usize = 512;
+/// The fixed overhead of a checkpoint, excluding the lock name and the text.
+const CHECKPOINT_BYTES: usize = 192;
 /// The size of a queued request in the deduplication table.
 const WAITING_CALL_BYTES: usize = 192;
 /// The size of a ring's slot arrays, both in the state and in the view that a node caches for
@@ -53,8 +55,8 @@ pub struct Usage {
     pub waits: u32,
     /// The number of rings that these clients created.
     pub rings: u32,
-    /// The estimated memory use, in bytes, of the sessions, leases, waiters, rings, ring members
-    /// and delayed locks.
+    /// The estimated memory use, in bytes, of the sessions, leases, waiters, checkpoints, rings,
+    /// ring members and delayed locks.
     pub bytes: u64,
 }
 
@@ -117,6 +119,10 @@ impl Usage {
 
     pub(crate) fn delay(lock: &LockName) -> Self {
         Self::of_bytes(LEASE_BYTES + lock.as_str().len())
+    }
+
+    pub(crate) fn checkpoint(lock: &LockName, text: &str) -> Self {
+        Self::of_bytes(CHECKPOINT_BYTES + lock.as_str().len()) + Self::value(text)
     }
 
     /// Returns the usage of a ring, excluding its members.

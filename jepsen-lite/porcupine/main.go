@@ -66,7 +66,8 @@ func (c call) mayHaveReleased() bool {
 // observe returns what a call has seen of its lock, if anything.
 func (c call) observe() (observation, bool) {
 	seen := observation{returned: c.Return, releases: c.Input.F == "release"}
-	if c.Output == nil || c.mayHaveReleased() || c.Input.Workload == "modes" {
+	isIgnored := c.Input.Workload == "modes" || c.Input.Workload == "pool"
+	if c.Output == nil || c.mayHaveReleased() || isIgnored {
 		return seen, false
 	}
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use lockring_client::wire::{self, LockName, Owner, SessionId, Want, Wants};
+use lockring_client::wire::{self, AcquireAny, AnyOf, LockName, Owner, SessionId, Want, Wants};
 
+use super::any::{AnyOptions, NONE_AVAILABLE};
 use super::exit::Exit;
 use super::mode::{self, ModeOptions};
 use super::options::CallOptions;
@@ -17,7 +18,7 @@ use super::{duration, print};
 /// you renew it with `lockring session renew`.
 ///
 /// If you specify multiple locks, they are acquired atomically: either all of them are granted, or
-/// none.
+/// none. To acquire only one lock of a list, use --any.
 ///
 /// To hold a lock while a command runs, use `lockring exec` instead, which renews the session
 /// automatically.
@@ -27,6 +28,7 @@ Examples:
   lockring acquire deploy --ttl 5m
   lockring acquire deploy --wait 30s --json
   lockring acquire staging --no-expiry --owner anna
+  lockring acquire --any staging/1,staging/2 --ttl 2h --wait 10m --json
 
   # Safe to run again: a second run takes over the lease of the first
   lockring acquire deploy/staging --owner pipeline-4711 --reclaim --ttl 2h --wait 30m
@@ -40,8 +42,14 @@ Examples:
 Exits with code 3 if the lock is held by another client.")]
 pub(super) struct Acquire {
     /// Lock name; multiple names require --session
-    #[arg(required = true, value_name = "NAME")]
+    #[arg(
+        value_name = "NAME",
+        required_unless_present = "list",
+        conflicts_with = "list"
+    )]
     names: Vec<String>,
+    #[command(flatten)]
+    any: AnyOptions,
     #[command(flatten)]
     mode: ModeOptions,
     /// Acquire the lock in this existing session
@@ -73,7 +81,7 @@ pub(super) struct Acquire {
     ///
     /// If two commands with the same owner run at the same time, either one can end up with the
     /// lock. Stop the earlier command first.
-    #[arg(long, requires = "owner", conflicts_with_all = ["session", "shared", "permits"])]
+    #[arg(long, requires = "owner", conflicts_with_all = ["session", "shared", "permits", "list"])]
     reclaim: bool,
     #[command(flatten)]
     options: CallOptions,
@@ -82,12 +90,14 @@ pub(super) struct Acquire {
 impl Acquire {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         match &self.names[..] {
-            [name] => self.acquire_one(name).await,
+            [] => self.acquire_one(&self.any.names()).await,
+            [name] => self.acquire_one(&[name]).await,
             _ => self.acquire_all().await,
         }
     }
 
-    async fn acquire_one(&self, name: &str) -> anyhow::Result<()> {
+    /// Acquires one of `names`.
+    async fn acquire_one(&self, names: &[&str]) -> anyhow::Result<()> {
         let request = wire::Acquire {
             open: None,
             session: self.session,
@@ -102,10 +112,23 @@ impl Acquire {
         };
 
         let client = self.options.client()?;
-        let acquire = client.acquire_lock(name, &request);
-        let report = WaitReport::new(name);
+        let acquire = async {
+            if let [name] = names {
+                return Ok(client.acquire_lock(name, &request).await?);
+            }
+            let request = AcquireAny::new(any_of(names)?, request);
+            client.acquire_any_lock(&request).await.map_err(|error| {
+                if error.is_held() {
+                    anyhow::Error::from(error).context(NONE_AVAILABLE)
+                } else {
+                    error.into()
+                }
+            })
+        };
+        let report = WaitReport::for_any(names);
         // The outer error is an interruption by a signal, and the inner error is a failed request.
         let granted = interruptible(report.during(&client, self.wait, acquire)).await??;
+        let name = granted.lock.as_str();
         let session = granted.session;
         let fence = granted.fence;
         let holder = match self.owner.as_ref().filter(|_| self.reclaim) {
@@ -187,4 +210,13 @@ impl Acquire {
             })
             .map_err(|error| anyhow::anyhow!("{error:#}; session {session} still holds the locks"))
     }
+}
+
+fn any_of(names: &[&str]) -> Result<AnyOf, Exit> {
+    names
+        .iter()
+        .map(|name| LockName::parse(name))
+        .collect::<Result<_, _>>()
+        .and_then(AnyOf::parse)
+        .map_err(|error| Exit::usage(format!("NAME {error}")))
 }

@@ -109,6 +109,7 @@ fn code_of_call(error: &Error) -> u8 {
             ErrorCode::ModeConflict
             | ErrorCode::SessionGone
             | ErrorCode::FenceStale
+            | ErrorCode::VersionStale
             | ErrorCode::LeaseEnded
             | ErrorCode::Superseded
             | ErrorCode::Revoked

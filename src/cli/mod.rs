@@ -4,11 +4,13 @@
 //! [`exit`] maps errors to the exit codes that `lockring --help` lists.
 
 mod acquire;
+mod any;
 mod backup;
 mod bench;
 mod r#break;
 mod cache;
 mod cert;
+mod checkpoint;
 mod cluster;
 mod completions;
 mod dev;
@@ -81,6 +83,7 @@ enum Command {
     Processes(ProcessCommand),
     Acquire(acquire::Acquire),
     Release(release::Release),
+    Checkpoint(checkpoint::Checkpoint),
     Session(session::Session),
     Election(election::Election),
     Locks(locks::Locks),
@@ -134,7 +137,13 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Use locks",
         &[
-            "exec", "acquire", "release", "session", "election", "reaper",
+            "exec",
+            "acquire",
+            "release",
+            "checkpoint",
+            "session",
+            "election",
+            "reaper",
         ],
     ),
     (
@@ -189,6 +198,7 @@ pub fn main() -> ExitCode {
         Command::Processes(command) => command.run(),
         Command::Acquire(command) => block_on(command.run()),
         Command::Release(command) => block_on(command.run()),
+        Command::Checkpoint(command) => block_on(command.run()),
         Command::Session(command) => block_on(command.run()),
         Command::Election(command) => block_on(command.run()),
         Command::Locks(command) => block_on(command.run()),

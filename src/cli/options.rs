@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
-use lockring_client::{Client, DEFAULT_ENDPOINTS, Error, Tls};
+use clap::{Args, FromArgMatches};
+use lockring_client::{Client, DEFAULT_ENDPOINTS, Error, SessionId, Tls};
 use serde::{Deserialize, Serialize};
 
 use super::print;
@@ -20,7 +20,7 @@ pub(super) struct CallOptions {
 }
 
 /// How to connect to the cluster.
-#[derive(Clone, Debug, Default, Args, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Args, Serialize, Deserialize)]
 pub(super) struct Endpoints {
     /// Comma-separated API addresses of all nodes, or the address of a load balancer
     #[arg(
@@ -61,6 +61,9 @@ pub(super) struct Endpoints {
 }
 
 const HEADING: &str = "Connection options";
+
+/// The environment variable in which `exec` passes its connection options to its command.
+const EXEC_CONNECTION: &str = "LOCKRING_EXEC_CONNECTION";
 
 /// Timeout for a call, including its retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -121,6 +124,38 @@ impl Endpoints {
             builder = builder.tls(tls);
         }
         builder.build()
+    }
+
+    /// Returns the environment variable with which [`Self::or_those_of_exec`] finds these options.
+    #[cfg(target_os = "linux")]
+    pub(super) fn to_variable(&self) -> anyhow::Result<(&'static str, String)> {
+        // The command may change its working directory.
+        let mut own = self.clone();
+        let files = [
+            &mut own.token_file,
+            &mut own.cacert,
+            &mut own.cert,
+            &mut own.cert_key,
+        ];
+        for file in files.into_iter().flatten() {
+            *file = std::path::absolute(&file).unwrap_or_else(|_| file.clone());
+        }
+        Ok((EXEC_CONNECTION, serde_json::to_string(&own)?))
+    }
+
+    /// Returns the options of the enclosing `exec` if `session` is its session, unless the command
+    /// line has connection options.
+    pub(super) fn or_those_of_exec(&self, session: SessionId) -> Self {
+        let of_exec = || {
+            let no_arguments = Self::augment_args(clap::Command::default())
+                .try_get_matches_from([""])
+                .ok()?;
+            let is_default = Self::from_arg_matches(&no_arguments).ok()? == *self;
+            let is_own = std::env::var("LOCKRING_SESSION").ok()? == session.to_string();
+            let options = serde_json::from_str(&std::env::var(EXEC_CONNECTION).ok()?).ok()?;
+            (is_default && is_own).then_some(options)
+        };
+        of_exec().unwrap_or_else(|| self.clone())
     }
 
     /// The access token, if there is one.

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -103,6 +103,15 @@ pub(super) fn show_why_waiting() {
 /// the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
+}
+
+/// Prints another client's text unchanged, except for the control characters that a terminal would
+/// interpret.
+pub(super) fn verbatim(text: &str) -> anyhow::Result<()> {
+    if !io::stdout().is_terminal() {
+        return line(text);
+    }
+    line(Vec::from_iter(text.split('\n').map(printable)).join("\n"))
 }
 
 /// Prints a table in which each column is as wide as its widest cell. `titles` contains the column

@@ -3,6 +3,7 @@
 use clap::Args;
 use lockring_client::wire::{self, Fence, Owner, SessionId};
 
+use super::checkpoint::parse_text;
 use super::options::CallOptions;
 use super::print;
 
@@ -12,6 +13,7 @@ use super::print;
 Examples:
   lockring release deploy --session $session --fence 41
   lockring release deploy --owner pipeline-4711 --fence 41
+  lockring release shards/7 --session $session --fence 41 --checkpoint 1700
 
 Exits with code 4 if the lease had already ended. In that case, another client may have held the
 lock in the meantime.")]
@@ -28,17 +30,27 @@ pub(super) struct Release {
     /// Fencing token of the lease
     #[arg(long, value_name = "N")]
     fence: u64,
+    /// Save this checkpoint in the same write; if that fails, the lock is not released
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    checkpoint: Option<String>,
     #[command(flatten)]
     options: CallOptions,
 }
 
 impl Release {
     pub(super) async fn run(self) -> anyhow::Result<()> {
+        let text = self.checkpoint.as_deref().map(parse_text).transpose()?;
         let request = wire::Release {
             session: self.session,
             owner: self.owner,
             fence: Some(Fence::claimed(self.fence)),
             once_per_ms: None,
+            checkpoint: text.map(|text| wire::CheckpointWrite {
+                // The first rejection reveals the version.
+                version: 0,
+                text: Some(text),
+                delete: None,
+            }),
         };
         let client = self.options.client()?;
         client.release_lock(&self.name, &request).await?;

@@ -52,6 +52,8 @@ pub(super) async fn interruptible<T>(wait: impl Future<Output = T>) -> anyhow::R
 /// status line on a terminal.
 pub(super) struct WaitReport<'a> {
     name: &'a str,
+    /// The number of other locks that the request would also accept.
+    others: usize,
     line: Option<ProgressBar>,
     next_message_at: Instant,
 }
@@ -60,8 +62,17 @@ impl<'a> WaitReport<'a> {
     pub(super) fn new(name: &'a str) -> Self {
         Self {
             name,
+            others: 0,
             line: None,
             next_message_at: Instant::now(),
+        }
+    }
+
+    /// Creates the report for any one of `names`, which shows the state of the first lock.
+    pub(super) fn for_any(names: &[&'a str]) -> Self {
+        Self {
+            others: names.len() - 1,
+            ..Self::new(names[0])
         }
     }
 
@@ -117,7 +128,11 @@ impl<'a> WaitReport<'a> {
         if Instant::now() < self.next_message_at {
             return;
         }
-        let text = print::printable(&format!("waiting for {}: {reason}", self.name));
+        let name = self.name;
+        let text = print::printable(&match self.others {
+            0 => format!("waiting for {name}: {reason}"),
+            others => format!("waiting for any of {} locks; {name}: {reason}", others + 1),
+        });
         if let Some(line) = self.line() {
             line.set_message(text);
             self.next_message_at = Instant::now() + TERMINAL_INTERVAL;

@@ -3,7 +3,8 @@
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
 use lockring_core::{
-    Acquire, AcquireAll, Acquirer, LockName, Mode, NewSession, Op, Outcome, SessionId, Ttl, limits,
+    Acquire, AcquireAll, Acquirer, AnyOf, LockName, Mode, NewSession, Op, Outcome, SessionId, Ttl,
+    limits,
 };
 use tokio::time::Instant;
 
@@ -14,8 +15,9 @@ use super::extract::{Json, Path, Prefer, RequestKey};
 use super::sessions::new_session;
 use super::success::{FENCE, Success};
 use super::unique_key::GuessableKey;
+use super::views::{checkpoint_of, granted_lease};
 use crate::access::Caller;
-use crate::service::{AcquireOutcome, IdempotencyKey, new_session_id, outcome};
+use crate::service::{AcquireOutcome, IdempotencyKey, Polling, new_session_id, outcome};
 
 /// Acquire a lock
 ///
@@ -76,6 +78,19 @@ pub(super) async fn acquire(
     Path(lock): Path<LockName>,
     Json(body): Json<wire::Acquire>,
 ) -> Result<Success, ApiError> {
+    acquire_one(caller, key, guessable_key, polling, lock, None, body).await
+}
+
+/// Acquires `lock`, or one lock of the list `any` in its place.
+pub(super) async fn acquire_one(
+    caller: Caller,
+    key: IdempotencyKey,
+    guessable_key: GuessableKey,
+    polling: Polling,
+    lock: LockName,
+    any: Option<AnyOf>,
+    body: wire::Acquire,
+) -> Result<Success, ApiError> {
     let reclaim = validate_reclaim(&body)?;
     let by = match body.session {
         Some(session) => {
@@ -119,6 +134,7 @@ pub(super) async fn acquire(
         value: text("value", body.value, limits::VALUE_BYTES_MAX)?,
         reclaim,
         arrived: None,
+        any: any.clone(),
     };
 
     let response = caller.acquire(key, acquire, polling).await?;
@@ -126,9 +142,13 @@ pub(super) async fn acquire(
     Ok(match response.body {
         AcquireOutcome::Granted(grant) => {
             let service = &caller.service;
+            let lock = any.map_or(lock, |any| any[usize::from(grant.choice)].clone());
             // Read the lease's end from the current state. For a retry, `grant` is the stored
             // result of the first attempt, and the lease may have been renewed or lost since then.
-            let end = service.view(|machine| machine.lease_end(&lock, grant.fence));
+            let (end, (checkpoint, checkpoint_version)) = service.view(|machine| {
+                let end = machine.lease_end(&lock, grant.fence);
+                (end, checkpoint_of(machine, &lock, grant.fence))
+            });
             let now = service.now();
             let granted = wire::Granted {
                 lock,
@@ -138,6 +158,8 @@ pub(super) async fn acquire(
                 fence: grant.fence,
                 expires_in_ms: end.ms_left(now),
                 hold_ends_in_ms: grant.hold_until.map(|until| until.ms_since(now)),
+                checkpoint,
+                checkpoint_version,
                 opened,
                 replayed: response.replayed,
             };
@@ -212,7 +234,10 @@ pub(super) async fn acquire_all(
     Ok(Success::render(response, |all, replayed| {
         wire::GrantedAll {
             session: all.session,
-            leases: all.leases,
+            leases: caller.service.view(|machine| {
+                let leases = all.leases.into_iter();
+                leases.map(|row| granted_lease(machine, row)).collect()
+            }),
             expires_in_ms: end.ms_left(now),
             hold_ends_in_ms: all.hold_until.map(|until| until.ms_since(now)),
             opened: opened.map(|(id, ttl)| session_term(&caller, id, ttl)),

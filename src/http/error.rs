@@ -332,6 +332,10 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
                  the server logs for `invariant violated`"
             ),
         ),
+        Refusal::VersionStale { version } => version_stale(version),
+        Refusal::NotExclusive => ErrorResponse::new(ErrorCode::FenceStale, NOT_EXCLUSIVE),
+        Refusal::PeriodOnPermits => period_on_permits(),
+        Refusal::WaitConflict { lock } => wait_conflict(&lock),
         Refusal::SessionExists => {
             let detail = "`session` is the ID of a live session; generate a random ID for `open`";
             invalid("session", "", "a new random ID", detail.to_owned())
@@ -346,6 +350,29 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
 
 const STALE_REQUEST: &str = "the request is older than the idempotency window, and an earlier \
     attempt may have taken effect; check the current state, then send a new request";
+
+const NOT_EXCLUSIVE: &str = "only the holder of an exclusive lease can write the checkpoint";
+
+fn version_stale(version: u64) -> ErrorResponse {
+    let detail = format!("the checkpoint has changed, and its version is now {version}");
+    ErrorResponse::new(ErrorCode::VersionStale, detail)
+        .with_fields(|problem| problem.version = Some(version))
+}
+
+fn period_on_permits() -> ErrorResponse {
+    let bound = "omitted for permits of a semaphore";
+    let detail = format!(
+        "`once_per_ms` must be {bound}, because the period would delay all permits; to give each \
+         resource of a pool a cooldown, use one lock per resource and `POST /v1/acquire-any`"
+    );
+    invalid("once_per_ms", "", bound, detail)
+}
+
+fn wait_conflict(lock: &LockName) -> ErrorResponse {
+    let detail =
+        format!("the session is already waiting for `{lock}` with a different list of locks");
+    ErrorResponse::new(ErrorCode::ModeConflict, detail)
+}
 
 fn fence_stale(highest_fence: Option<Fence>) -> ErrorResponse {
     let detail = match highest_fence {

@@ -40,7 +40,12 @@ errors! {
         UpgradeIncomplete Unready Indeterminate;
     AcquireAllErrors: Held ModeConflict Delayed LeaseEnded SessionGone UpgradeIncomplete Unready
         Indeterminate;
-    ReleaseErrors: FenceStale SessionGone UpgradeIncomplete Unready Indeterminate;
+    AcquireAnyErrors: Held ModeConflict Delayed WaitTimeout LeaseEnded SessionGone UpgradeIncomplete
+        Unready Indeterminate;
+    CheckpointReadErrors: NotFound Unready;
+    CheckpointWriteErrors: FenceStale VersionStale UpgradeIncomplete Unready Indeterminate;
+    CheckpointDeleteErrors: VersionStale UpgradeIncomplete Unready Indeterminate;
+    ReleaseErrors: FenceStale VersionStale SessionGone UpgradeIncomplete Unready Indeterminate;
     LeaseWriteErrors: FenceStale SessionGone Unready Indeterminate;
     ClusterChangeErrors: NotFound Unready Indeterminate;
     MemberChangeErrors: NotFound FenceStale Unready Indeterminate;

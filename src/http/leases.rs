@@ -6,6 +6,7 @@ use lockring_core::{
 };
 
 use super::check::{text, within};
+use super::checkpoints::validate_write;
 use super::error::ApiError;
 use super::error_sets;
 use super::extract::{Json, Path, RequestKey};
@@ -20,6 +21,8 @@ use crate::service::outcome;
 ///
 /// Identify the lease by `session` and `fence`. If it was acquired with `reclaim`, you can send
 /// `owner` instead of `session`.
+///
+/// With `checkpoint`, the same write also saves the lock's checkpoint. See "Write a checkpoint".
 #[utoipa::path(
     post, path = route::LOCK_RELEASE, tag = "locks",
     params(RequestKey), request_body = wire::Release,
@@ -37,12 +40,15 @@ pub(super) async fn release(
     let once_per_ms =
         within("once_per_ms", body.once_per_ms, 1..=limits::ONCE_PER_MS_MAX)?.unwrap_or(0);
     let fence = body.fence.ok_or_else(|| ApiError::missing("fence"));
+    let checkpoint = body.checkpoint.map(|it| validate_write("checkpoint.", it));
+    let checkpoint = checkpoint.transpose()?;
     let op = match (body.session, body.owner) {
         (Some(session), None) => Op::Release(Release {
             session,
             lock,
             fence: fence?,
             once_per_ms,
+            checkpoint,
         }),
         (None, Some(owner)) => Op::ReleaseByOwner(ReleaseByOwner {
             token_id: caller.tenant.token_id().unwrap_or_default(),
@@ -50,6 +56,7 @@ pub(super) async fn release(
             lock,
             fence: Some(fence?),
             once_per_ms,
+            checkpoint,
         }),
         (Some(_), Some(owner)) => {
             return Err(ApiError::invalid(

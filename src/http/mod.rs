@@ -30,6 +30,8 @@ mod browser;
 mod batch;
 mod sessions;
 mod acquire;
+mod acquire_any;
+mod checkpoints;
 mod leases;
 mod locks;
 mod event_views;

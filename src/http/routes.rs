@@ -13,7 +13,8 @@ use utoipa_axum::routes;
 use super::operation::{Batching, Operation, Scope};
 use super::success::{JSON, Success};
 use super::{
-    acquire, batch, cluster, events, leases, locks, openapi, probes, ring, sessions, ui, why,
+    acquire, acquire_any, batch, checkpoints, cluster, events, leases, locks, openapi, probes,
+    ring, sessions, ui, why,
 };
 use crate::config::Permission;
 
@@ -51,9 +52,19 @@ pub(super) fn operations() -> Vec<Operation> {
         (read, one_lock, batch, routes!(locks::get_lock)),
         (lock, one_lock, batch, routes!(acquire::acquire)),
         (lock, some, batch, routes!(acquire::acquire_all)),
+        (lock, some, batch, routes!(acquire_any::acquire_any)),
         (lock, some, alone, routes!(batch::batch)),
         (lock, one_lock, batch, routes!(leases::release)),
         (lock, one_lock, batch, routes!(leases::set_value)),
+        (lock, one_lock, batch, routes!(checkpoints::save_checkpoint)),
+        (read, one_lock, batch, routes!(checkpoints::get_checkpoint)),
+        (read, some, alone, routes!(checkpoints::list_checkpoints)),
+        (
+            operate,
+            one_lock,
+            batch,
+            routes!(checkpoints::delete_checkpoint),
+        ),
         (operate, one_lock, batch, routes!(leases::revoke)),
         (operate, one_lock, batch, routes!(leases::break_lock)),
         (read, one_lock, batch, routes!(locks::check_fence)),

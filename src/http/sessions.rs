@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use lockring_client::wire::{self, route};
 use lockring_core::{
-    Close, CloseCause, ClusterTime, EndSession, Fence, NewSession, Op, Outcome, Refusal, Renewal,
-    RevokedLease, SessionId, limits,
+    Close, CloseCause, ClusterTime, EndSession, Fence, LeaseRow, LockName, NewSession, Op, Outcome,
+    Refusal, Renewal, RevokedLease, SessionId, limits,
 };
 
 use super::check::within;
@@ -16,6 +16,7 @@ use super::error_sets;
 use super::extract::{Json, NoFields, Path, Query, RequestKey, SessionRef, freshness, page_size};
 use super::success::Success;
 use super::unique_key::GuessableKey;
+use super::views::granted_lease;
 use crate::access::{AccessError, Caller};
 use crate::service::{RenewedSession, Service, new_session_id, outcome, session_page};
 
@@ -28,6 +29,8 @@ const ROW_LOCKS_MAX: usize = 3;
 /// The maximum number of `granted` leases in the response to a renewal, each of which takes a
 /// linear search. The client learns of the others from a later renewal.
 const GRANTED_MAX: usize = 1_000;
+/// The total size of their checkpoints at which a response likewise omits further leases.
+const GRANTED_TEXT_BYTES_MAX: usize = 256 * 1024;
 
 /// Open a session
 ///
@@ -154,17 +157,30 @@ fn look_up(
         .filter(|held| !service.view(|machine| machine.holds(session, &held.lock, held.fence)))
         .map(|held| held.fence)
         .collect();
-    let granted = check.awaited.and_then(|lock| {
-        let grant = service.view(|machine| machine.lease(session, &lock))?;
-        Some(wire::GrantedLease {
+    let is_waiting = check.awaited.is_some() || check.awaits_any == Some(true);
+    let granted = is_waiting.then(|| awaited_lease(service, session, check.awaited));
+    (missing, granted.flatten())
+}
+
+/// Returns the session's lease on `lock`, or its first lease if `lock` is `None`.
+fn awaited_lease(
+    service: &Service,
+    session: SessionId,
+    lock: Option<LockName>,
+) -> Option<wire::GrantedLease> {
+    let (hold_until, mut lease) = service.view(|machine| {
+        let lock = lock.or_else(|| machine.locks_held_by(session).next().cloned())?;
+        let grant = machine.lease(session, &lock)?;
+        let row = LeaseRow {
             lock,
             mode: grant.mode,
             index: grant.index,
             fence: grant.fence,
-            hold_ends_in_ms: grant.hold_until.map(|until| until.ms_since(service.now())),
-        })
-    });
-    (missing, granted)
+        };
+        Some((grant.hold_until, granted_lease(machine, row)))
+    })?;
+    lease.hold_ends_in_ms = hold_until.map(|until| until.ms_since(service.now()));
+    Some(lease)
 }
 
 /// Returns the approximate number of bytes that a check occupies while its renewal is in flight.
@@ -229,10 +245,14 @@ pub(super) async fn renew_sessions(
 
     let mut checks = body.checks.into_iter();
     let mut grants = 0;
+    let mut text_bytes = 0;
     let is_brief = body.brief == Some(true);
     let row = |(session, renewed): (_, Option<RenewedSession>)| {
         let mut check = checks.next().unwrap_or_default();
-        check.awaited.take_if(|_| grants == GRANTED_MAX);
+        if grants == GRANTED_MAX || text_bytes >= GRANTED_TEXT_BYTES_MAX {
+            check.awaited = None;
+            check.awaits_any = None;
+        }
         // There is no result if the session was opened with a different access token.
         let Some(renewed) = renewed else {
             return Some(wire::SessionRenewal {
@@ -253,6 +273,8 @@ pub(super) async fn renew_sessions(
         };
         let (missing, granted) = look_up(&caller.service, session, check);
         grants += usize::from(granted.is_some());
+        let checkpoint = granted.as_ref().and_then(|it| it.checkpoint.as_ref());
+        text_bytes += checkpoint.map_or(0, |text| text.as_str().len());
         if is_brief && renewed.is_plain && missing.is_empty() && granted.is_none() {
             return None;
         }

@@ -1,7 +1,9 @@
 //! Converts locks and their holders into the wire types that clients receive.
 
 use lockring_client::wire;
-use lockring_core::{ClusterTime, Holder, LockView};
+use lockring_core::{
+    CheckpointText, ClusterTime, Fence, Holder, LeaseRow, LockName, LockView, Machine,
+};
 
 /// Converts a holder into its wire type. The session ID is shortened to its public prefix.
 pub(super) fn holder(holder: Holder, now: ClusterTime) -> wire::Holder {
@@ -49,5 +51,32 @@ pub(super) fn lock_view(view: LockView, now: ClusterTime) -> wire::Lock {
         highest_fence: view.highest_fence,
         delayed_for_ms: view.delay.map(|(until, _)| until.ms_since(now)),
         delay_cause: view.delay.map(|(_, cause)| cause),
+    }
+}
+
+/// Returns the fields `checkpoint` and `checkpoint_version` of a grant.
+///
+/// `machine` must have applied the grant. While the lease lasts, its state then has the last write
+/// of the previous holder, or a write of this holder.
+pub(super) fn checkpoint_of(
+    machine: &Machine,
+    lock: &LockName,
+    fence: Fence,
+) -> (Option<CheckpointText>, Option<u64>) {
+    let (text, version) = machine.checkpoint_for(lock, fence);
+    (text.cloned(), (version > 0).then_some(version))
+}
+
+/// Converts a lease into a grant, by adding the lock's checkpoint.
+pub(super) fn granted_lease(machine: &Machine, row: LeaseRow) -> wire::GrantedLease {
+    let (checkpoint, checkpoint_version) = checkpoint_of(machine, &row.lock, row.fence);
+    wire::GrantedLease {
+        lock: row.lock,
+        mode: row.mode,
+        index: row.index,
+        fence: row.fence,
+        hold_ends_in_ms: None,
+        checkpoint,
+        checkpoint_version,
     }
 }

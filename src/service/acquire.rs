@@ -235,11 +235,11 @@ impl AcquireCall<'_> {
     /// Proposes the command, and waits for the lock if the request is queued.
     async fn propose_and_wait(&mut self, deadline: Instant) -> CallResult {
         let service = self.service;
-        let lock = self.acquire.lock.clone();
         let session = self.acquire.by.session();
         // Register for notifications before proposing, because the grant can be applied before the
-        // proposal returns.
-        let mut waiter = service.inner.waiters.register(session, lock.clone());
+        // proposal returns. A wait for any of several locks always ends in the first lock's queue.
+        let first = self.acquire.locks()[0].clone();
+        let mut waiter = service.inner.waiters.register(session, first);
 
         let mut attempt = Attempt::First;
         for _ in 0..PROPOSALS_MAX {
@@ -251,7 +251,13 @@ impl AcquireCall<'_> {
             waiter.move_to(wait.session);
 
             let state = service
-                .wait_in_queue(&waiter, &lock, wait, reply.revision, deadline)
+                .wait_in_queue(
+                    &waiter,
+                    self.acquire.locks(),
+                    wait,
+                    reply.revision,
+                    deadline,
+                )
                 .await;
             match state {
                 WaitState::Ended(reply) => return into_response(reply),
@@ -335,7 +341,7 @@ impl AcquireCall<'_> {
         if matches!(self.stage, Stage::Done) {
             self.stage = Stage::Granted(grant.clone());
         }
-        let lease = [(&self.acquire.lock, grant.fence)];
+        let lease = [(self.acquire.granted_lock(grant), grant.fence)];
         self.service.confirm_grant(&lease, elapsed).await
     }
 
@@ -400,7 +406,7 @@ impl Service {
     async fn wait_in_queue(
         &self,
         waiter: &Waiter<'_>,
-        lock: &LockName,
+        locks: &[LockName],
         mut wait: QueuedRequest,
         since: u64,
         deadline: Instant,
@@ -427,14 +433,16 @@ impl Service {
                 if is_for_other_wait {
                     continue;
                 }
-                return match notice.outcome {
-                    Some(outcome) => WaitState::ended(notice.revision, outcome),
-                    None => WaitState::OutcomeMissed,
-                };
+                match notice.outcome {
+                    Some(outcome) => return WaitState::ended(notice.revision, outcome),
+                    None if locks.len() == 1 => return WaitState::OutcomeMissed,
+                    // The request may have been granted one of its other locks.
+                    None => {}
+                }
             }
 
             // A notification may have been missed, so look up the wait in the state machine.
-            let current = match self.wait_state(lock, &wait) {
+            let current = match self.wait_state(locks, &wait) {
                 WaitState::Queued(current) => current,
                 ended => return ended,
             };
@@ -451,11 +459,17 @@ impl Service {
     }
 
     /// Looks up a wait in this node's state machine.
-    fn wait_state(&self, lock: &LockName, wait: &QueuedRequest) -> WaitState {
+    fn wait_state(&self, locks: &[LockName], wait: &QueuedRequest) -> WaitState {
         self.view(|machine| {
-            if let Some(current) = machine.wait(wait.session, lock) {
+            let lease = |(lock, choice)| {
+                let grant = machine.lease(wait.session, lock)?;
+                Some(Grant { choice, ..grant })
+            };
+            // A later wait of the session for the same first lock may have a different list.
+            let is_own = |it: &QueuedRequest| locks.len() == 1 || it.ticket == wait.ticket;
+            if let Some(current) = machine.wait(wait.session, &locks[0]).filter(is_own) {
                 WaitState::Queued(current)
-            } else if let Some(grant) = machine.lease(wait.session, lock) {
+            } else if let Some(grant) = locks.iter().zip(0..).find_map(lease) {
                 WaitState::ended(machine.revision(), Outcome::Granted(grant))
             } else {
                 WaitState::OutcomeMissed

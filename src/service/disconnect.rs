@@ -3,8 +3,7 @@
 //! [`super::acquire`] describes when a call is rolled back.
 
 use lockring_core::{
-    Abandon, AbandonOutcome, Acquire, Acquirer, Grant, LockName, Op, Outcome, QueuedRequest,
-    Release,
+    Abandon, AbandonOutcome, Acquire, Acquirer, Grant, Op, Outcome, QueuedRequest, Release,
 };
 
 use super::acquire::{ClientKind, Stage};
@@ -28,10 +27,10 @@ impl Service {
     ) -> bool {
         let op = match stage {
             Stage::Done => None,
-            Stage::Waiting(wait) => Some(abandon_op(acquire.lock, &wait, client)),
+            Stage::Waiting(wait) => Some(abandon_op(acquire, &wait, client)),
             Stage::Granted(grant) => release_op(acquire, &grant, client),
             Stage::Proposed(proposal) => match proposal.await.map(|reply| reply.outcome) {
-                Ok(Outcome::Queued(wait)) => Some(abandon_op(acquire.lock, &wait, client)),
+                Ok(Outcome::Queued(wait)) => Some(abandon_op(acquire, &wait, client)),
                 Ok(Outcome::Granted(grant)) => release_op(acquire, &grant, client),
                 Ok(_) => None,
                 // The proposal failed, but it may have taken effect.
@@ -69,9 +68,10 @@ fn release_op(acquire: Acquire, grant: &Grant, client: ClientKind) -> Option<Op>
     let is_new = matches!(acquire.by, Acquirer::OneLease(_)) && !grant.has_replaced;
     (is_new && client == ClientKind::WithoutKey).then_some(Op::Release(Release {
         session: grant.session,
-        lock: acquire.lock,
+        lock: acquire.granted_lock(grant).clone(),
         fence: grant.fence,
         once_per_ms: 0,
+        checkpoint: None,
     }))
 }
 
@@ -81,10 +81,11 @@ fn release_op(acquire: Acquire, grant: &Grant, client: ClientKind) -> Option<Op>
 /// The lease is kept in two cases. A client with an idempotency key can retrieve the grant by
 /// retrying. And if the abandoned call joined the wait of an earlier call, the earlier call may
 /// already have returned the lease to its client.
-fn abandon_op(lock: LockName, wait: &QueuedRequest, client: ClientKind) -> Op {
+fn abandon_op(acquire: Acquire, wait: &QueuedRequest, client: ClientKind) -> Op {
     Op::Abandon(Abandon {
         session: wait.session,
-        lock,
+        lock: acquire.lock,
+        any: acquire.any,
         attachment: wait.attachment,
         // The attachment equals the ticket only for the call that created the wait. A reclaim that
         // has taken over a wait thus keeps its lease too, which its owner can reclaim again.

@@ -4,6 +4,7 @@
 //! renews that session while it waits. If the attempt fails, its session is closed, which undoes
 //! any partial acquisition. Within an attempt, the transport retries individual requests.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ use crate::transport::result::{from_json, no_answer, timed_out};
 use crate::transport::retry::Backoff;
 use crate::watch::wait_until;
 use crate::wire::{
-    Acquire, AcquireAll, Certainty, Closed, ErrorCode, Granted, GrantedAll, LeaseRow, Lock, Mode,
-    OpenSession, SessionEndCause, Wants, route,
+    Acquire, AcquireAll, AcquireAny, AnyOf, Certainty, Closed, ErrorCode, Granted, GrantedAll,
+    GrantedLease, Lock, Mode, OpenSession, SessionEndCause, Wants, route,
 };
 
 /// The maximum `wait_ms` that the server accepts.
@@ -57,13 +58,15 @@ pub(super) struct Options {
 pub(super) struct Acquisition {
     pub(super) sessions: Arc<Sessions>,
     pub(super) wants: Wants,
+    /// Set if any one of the wanted locks is enough. The list has the order of the caller.
+    pub(super) any: Option<AnyOf>,
     pub(super) options: Options,
 }
 
 /// The leases that an acquisition was granted in one session.
 pub(super) struct AcquiredLeases {
     pub(super) session: SessionId,
-    pub(super) leases: Vec<LeaseRow>,
+    pub(super) leases: Vec<GrantedLease>,
     pub(super) validity: Arc<Validity>,
     /// The revision in which the session was opened, after which the session's events are followed.
     pub(super) revision: Option<u64>,
@@ -201,7 +204,16 @@ impl Acquisition {
     fn may_have_reached_max_hold(&self, error: &Error) -> bool {
         let has_ended = matches!(error, Error::Lost(LostCause::MaxHold))
             || error.code() == Some(ErrorCode::LeaseEnded);
-        has_ended && self.options.max_hold.is_some() && self.wants.len() == 1
+        has_ended && self.options.max_hold.is_some() && self.steps().len() == 1
+    }
+
+    /// Returns the locks that take one request each. The request for a list stands in for its first
+    /// lock.
+    fn steps(&self) -> &[Want] {
+        match self.any {
+            Some(_) => &self.wants[..1],
+            None => &self.wants,
+        }
     }
 
     /// Waits until the wanted locks have been released by any guards that were already dropped.
@@ -251,7 +263,7 @@ impl Acquisition {
             *queued_session = None;
         }
 
-        if self.wants.len() > 1 {
+        if self.steps().len() > 1 {
             match Box::pin(self.try_all()).await {
                 Err(error) if error.is_held() && BootTime::now() < wait_end => {}
                 result => return result,
@@ -267,7 +279,7 @@ impl Acquisition {
         }
 
         let mut first = Some(first);
-        for want in self.wants.iter() {
+        for want in self.steps() {
             let acquiring = first.take().unwrap_or_else(|| {
                 let wait = wait();
                 let request = self.request_one(want, acquired.session, None, wait);
@@ -361,6 +373,7 @@ impl Acquisition {
             std::future::pending().await
         };
         let validity = acquired.validity.clone();
+        let awaited = self.any.as_deref().unwrap_or(slice::from_ref(&want.lock));
         tokio::select! {
             biased;
             granted = acquiring.grant() => {
@@ -369,7 +382,7 @@ impl Acquisition {
             }
             // The request may be stuck at a frozen node, which the health checks cannot detect
             // behind a load balancer.
-            (sent, lease) = validity.granted_by_renewal(want) => acquired.add(sent, lease),
+            (sent, lease) = validity.granted_by_renewal(awaited) => acquired.add(sent, lease),
             cause = validity.renew(session, &self.wants) => return Err(Error::Lost(cause)),
             () = log_long_wait => {}
         }
@@ -385,7 +398,7 @@ impl Acquisition {
         open: Option<OpenSession>,
         wait: Duration,
     ) -> Request {
-        let body = to_json(&Acquire {
+        let body = Acquire {
             session: Some(session),
             open,
             mode: (want.mode != Mode::Exclusive).then_some(want.mode),
@@ -393,8 +406,14 @@ impl Acquisition {
             max_hold_ms: self.options.max_hold.map(millis),
             value: self.options.value.clone(),
             ..Acquire::default()
-        });
-        self.request(route::acquire(want.lock.as_str()), body)
+        };
+        match self.any.clone() {
+            Some(locks) => {
+                let body = AcquireAny::new(locks, body);
+                self.request(route::ACQUIRE_ANY.to_owned(), to_json(&body))
+            }
+            None => self.request(route::acquire(want.lock.as_str()), to_json(&body)),
+        }
     }
 
     fn request(&self, path: String, body: Vec<u8>) -> Request {

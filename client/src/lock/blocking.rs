@@ -40,6 +40,14 @@ impl LockGuard {
         block_for(time, self.lost())
     }
 
+    /// Saves a checkpoint, blocking until the cluster responds.
+    ///
+    /// # Errors
+    /// See [`Self::save`].
+    pub fn blocking_save(&self, text: impl AsRef<str>) -> Result<(), Error> {
+        block_on(self.save(text))
+    }
+
     /// Releases the lock, blocking until the cluster responds.
     ///
     /// # Errors

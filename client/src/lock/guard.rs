@@ -6,12 +6,13 @@ use std::time::Duration;
 use lockring_core::{Fence, SessionId};
 use tokio::sync::oneshot;
 
-use super::keep::{HeldLeases, Lease, ReleaseRequest, as_loss};
+use super::checkpoint::{check_mode, parse_text};
+use super::keep::{HeldLeases, Lease, ReleaseOptions, ReleaseRequest, as_loss};
 use super::validity::Revocation;
 use crate::client::Client;
 use crate::durations;
 use crate::error::{Error, LostCause};
-use crate::wire::{Mode, SetValue};
+use crate::wire::{CheckpointText, Mode, SaveCheckpoint, SetValue};
 
 /// A held lock. The client renews the lease until the guard is released or dropped.
 ///
@@ -204,6 +205,82 @@ impl LockGuard {
         self.run(request).await?.map(drop).map_err(as_loss)
     }
 
+    /// Returns the lock's checkpoint: the text that came with the grant, or the last text that this
+    /// guard has saved successfully. Returns `None` if the lock has no checkpoint. This method
+    /// sends no request.
+    #[must_use]
+    pub fn checkpoint(&self) -> Option<String> {
+        self.held.checkpoints[0].text()
+    }
+
+    /// Saves a checkpoint for the lock's next holder: a text of up to 4 KiB, without NUL. When this
+    /// method succeeds, the checkpoint is durable.
+    ///
+    /// A call that fails or is cancelled may still take effect, but never after a later call has
+    /// succeeded.
+    ///
+    /// ```no_run
+    /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
+    /// let shard = client.lock("shards/7").await?;
+    /// while let Some(offset) = process_batch(shard.checkpoint()).await {
+    ///     shard.save(offset).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// # async fn process_batch(_after: Option<String>) -> Option<String> { None }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::Lost`] if the lease has ended, and [`Error::Invalid`] if the text is
+    /// invalid or the lease is not exclusive.
+    pub async fn save(&self, text: impl AsRef<str>) -> Result<(), Error> {
+        let text = parse_text(text.as_ref())?;
+        self.write_checkpoint(0, Some(text)).await
+    }
+
+    /// Deletes the lock's checkpoint.
+    ///
+    /// # Errors
+    /// See [`Self::save`].
+    pub async fn clear_checkpoint(&self) -> Result<(), Error> {
+        self.write_checkpoint(0, None).await
+    }
+
+    /// Writes or deletes the checkpoint of the lease with this index.
+    async fn write_checkpoint(&self, at: usize, text: Option<CheckpointText>) -> Result<(), Error> {
+        let lease = &self.held.leases[at];
+        check_mode(lease.mode)?;
+        let body = SaveCheckpoint {
+            session: self.held.session,
+            fence: lease.fence,
+            version: 0,
+            delete: text.is_none().then_some(true),
+            text,
+        };
+        let save =
+            self.held.checkpoints[at].save(self.client.sessions(), lease.lock.as_str(), body);
+        let saved = self.run(save).await?.map_err(as_loss);
+        if let Err(Error::Lost(cause)) = &saved {
+            self.held.validity.lose(cause.clone());
+        }
+        saved
+    }
+
+    /// Saves a checkpoint and releases the lock, in a single write.
+    ///
+    /// # Errors
+    /// See [`Self::save`] and [`Self::release`]. After an error, the checkpoint may not have been
+    /// saved, and the lock is released as if the guard had been dropped.
+    pub async fn save_and_release(mut self, text: impl AsRef<str>) -> Result<(), Error> {
+        check_mode(self.mode())?;
+        let write = self.held.checkpoints[0].last_write(parse_text(text.as_ref())?);
+        let options = ReleaseOptions {
+            once_per: None,
+            checkpoint: Some(write),
+        };
+        self.send_release(options).await
+    }
+
     /// Releases the lock and waits for the cluster's response. If the future is dropped, the
     /// release continues in the background.
     ///
@@ -212,7 +289,7 @@ impl LockGuard {
     /// have held the lock in the meantime. If the request fails for another reason, the client
     /// keeps trying to release the lock in the background, for up to the TTL.
     pub async fn release(self) -> Result<(), Error> {
-        self.send_release(None).await
+        self.send_release(ReleaseOptions::default()).await
     }
 
     /// Releases the lock after a job that must run only once per `period`.
@@ -226,22 +303,27 @@ impl LockGuard {
     /// # Errors
     /// See [`Self::release`]. Unless `period` is between 1 ms and 366 days, returns
     /// [`Error::Invalid`] and drops the guard. After an error, the period may not be in effect, so
-    /// the job may run again.
+    /// the job may run again. The cluster rejects a period on only some permits of a semaphore.
     pub fn complete(self, period: Duration) -> impl Future<Output = Result<(), Error>> + Send {
         let completion = Completion {
             guard: Some(self),
             period,
         };
-        async move { completion.into_guard().send_release(Some(period)).await }
+        async move {
+            completion
+                .into_guard()
+                .send_release(with_period(period))
+                .await
+        }
     }
 
     /// Asks the background task to release the lock, and waits for the result.
-    async fn send_release(self, once_per: Option<Duration>) -> Result<(), Error> {
+    async fn send_release(self, options: ReleaseOptions) -> Result<(), Error> {
         self.client.sessions().check_process()?;
-        durations::PERIOD.check(once_per)?;
+        durations::PERIOD.check(options.once_per)?;
         let (result, released) = oneshot::channel();
         // If the lease is lost, the task drops this request without replying.
-        drop(self.held.release.send(ReleaseRequest { once_per, result }));
+        drop(self.held.release.send(ReleaseRequest { options, result }));
         if let Ok(released) = released.await {
             return released;
         }
@@ -250,6 +332,13 @@ impl LockGuard {
             let _ = self.client.close().await;
         }
         Err(self.held.validity.loss().map_or(Error::Closed, Error::Lost))
+    }
+}
+
+const fn with_period(period: Duration) -> ReleaseOptions {
+    ReleaseOptions {
+        once_per: Some(period),
+        checkpoint: None,
     }
 }
 
@@ -271,9 +360,9 @@ impl Completion {
 impl Drop for Completion {
     fn drop(&mut self) {
         if let Some(guard) = self.guard.take() {
-            let once_per = Some(self.period);
+            let options = with_period(self.period);
             let (result, _) = oneshot::channel();
-            drop(guard.held.release.send(ReleaseRequest { once_per, result }));
+            drop(guard.held.release.send(ReleaseRequest { options, result }));
         }
     }
 }
@@ -311,6 +400,36 @@ impl MultiGuard {
             .iter()
             .find(|lease| lease.lock.as_str() == lock)?;
         lease.index
+    }
+
+    /// Returns the checkpoint of `lock`. See [`LockGuard::checkpoint`].
+    #[must_use]
+    pub fn checkpoint(&self, lock: &str) -> Option<String> {
+        self.0.held.checkpoints[self.position(lock).ok()?].text()
+    }
+
+    /// Saves the checkpoint of `lock`.
+    ///
+    /// # Errors
+    /// See [`LockGuard::save`]. Returns [`Error::Invalid`] if `lock` is not part of this guard.
+    pub async fn save(&self, lock: &str, text: impl AsRef<str>) -> Result<(), Error> {
+        let text = parse_text(text.as_ref())?;
+        self.0
+            .write_checkpoint(self.position(lock)?, Some(text))
+            .await
+    }
+
+    /// Deletes the checkpoint of `lock`.
+    ///
+    /// # Errors
+    /// See [`Self::save`].
+    pub async fn clear_checkpoint(&self, lock: &str) -> Result<(), Error> {
+        self.0.write_checkpoint(self.position(lock)?, None).await
+    }
+
+    fn position(&self, lock: &str) -> Result<usize, Error> {
+        let at = self.leases().iter().position(|it| it.lock.as_str() == lock);
+        at.ok_or_else(|| Error::invalid("lock", format!("{lock:?} is not part of this guard")))
     }
 
     /// Returns how long all the leases remain valid. See [`LockGuard::remaining`].

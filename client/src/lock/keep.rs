@@ -10,6 +10,7 @@ use lockring_core::{Fence, LockName, Mode, SessionId};
 use tokio::sync::oneshot;
 
 use super::acquire::{AcquiredLeases, Acquisition};
+use super::checkpoint::CheckpointState;
 use super::events;
 use super::validity::{LockSession, Validity};
 use crate::countdown::{DRIFT_DIVISOR, millis, sleep_until};
@@ -17,10 +18,7 @@ use crate::error::{Error, LostCause};
 use crate::log::log;
 use crate::session::WorkGuard;
 use crate::session::liveness::LivenessEntry;
-use crate::transport::connection::Method;
-use crate::transport::request::to_json;
-use crate::transport::result::from_json;
-use crate::wire::{ErrorCode, LeaseRow, Release, Released, route};
+use crate::wire::{CheckpointWrite, ErrorCode, GrantedLease, Release};
 
 /// One of the leases of a [`MultiGuard`](crate::MultiGuard).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +35,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    fn of(row: &LeaseRow) -> Self {
+    fn of(row: &GrantedLease) -> Self {
         Self {
             lock: row.lock.clone(),
             mode: row.mode,
@@ -53,6 +51,8 @@ pub(super) struct HeldLeases {
     pub(super) session: SessionId,
     /// Ordered by lock name.
     pub(super) leases: Vec<Lease>,
+    /// The checkpoint of each lease.
+    pub(super) checkpoints: Vec<CheckpointState>,
     pub(super) validity: Arc<Validity>,
     #[cfg_attr(windows, expect(dead_code, reason = "only Unix has liveness files"))]
     pub(super) liveness: Option<Arc<LivenessEntry>>,
@@ -61,8 +61,15 @@ pub(super) struct HeldLeases {
 
 /// An explicit release, sent from the guard to the task. The task replies on `result`.
 pub(super) struct ReleaseRequest {
-    pub(super) once_per: Option<Duration>,
+    pub(super) options: ReleaseOptions,
     pub(super) result: oneshot::Sender<Result<(), Error>>,
+}
+
+/// What the release of a single lock does in addition.
+#[derive(Default)]
+pub(super) struct ReleaseOptions {
+    pub(super) once_per: Option<Duration>,
+    pub(super) checkpoint: Option<CheckpointWrite>,
 }
 
 impl Acquisition {
@@ -96,6 +103,7 @@ impl Acquisition {
         drop(caller.send(Ok(HeldLeases {
             session: acquired.session,
             leases: acquired.leases.iter().map(Lease::of).collect(),
+            checkpoints: acquired.leases.iter().map(CheckpointState::of).collect(),
             validity: validity.clone(),
             liveness: session.session.liveness.clone(),
             release,
@@ -116,15 +124,15 @@ impl Acquisition {
 
         match validity.loss() {
             None => match request {
-                Some(ReleaseRequest { once_per, result }) => {
+                Some(ReleaseRequest { options, result }) => {
                     // The holder may have dropped its future.
-                    let _ = result.send(Box::pin(self.release(session, &acquired, once_per)).await);
+                    let _ = result.send(Box::pin(self.release(session, &acquired, options)).await);
                 }
                 None => Box::pin(self.release_dropped(session, &acquired)).await,
             },
             Some(LostCause::Closed) if !validity.is_delivered() => drop(session),
             Some(cause) => {
-                let lock = self.name();
+                let lock = acquired.leases[0].lock.to_string();
                 let fence = acquired.leases[0].fence;
                 log!(WARN, lock, %fence, %cause, "lock lost");
 
@@ -171,7 +179,9 @@ impl Acquisition {
             }
         });
         // There is no caller to report an error to.
-        let _ = self.release(session, acquired, None).await;
+        let _ = self
+            .release(session, acquired, ReleaseOptions::default())
+            .await;
         dropped.send_modify(|dropped| {
             for lease in &acquired.leases {
                 dropped.remove(&lease.fence);
@@ -185,27 +195,28 @@ impl Acquisition {
         &self,
         session: LockSession,
         acquired: &AcquiredLeases,
-        once_per: Option<Duration>,
+        options: ReleaseOptions,
     ) -> Result<(), Error> {
-        // Closing a session cannot start a period.
-        if let (Some(period), [lease]) = (once_per, &*acquired.leases) {
-            let body = to_json(&Release {
+        // Closing a session can neither start a period nor write a checkpoint.
+        if let [lease] = &*acquired.leases
+            && (options.once_per.is_some() || options.checkpoint.is_some())
+        {
+            let body = Release {
                 session: Some(acquired.session),
                 owner: None,
                 fence: Some(lease.fence),
-                once_per_ms: Some(millis(period)),
-            });
-            let transport = self.transport();
-            let path = route::release(lease.lock.as_str());
-            let mut request = transport.request(Method::Post, path, body);
-            let released = transport.call(&mut request, from_json::<Released>).await;
+                once_per_ms: options.once_per.map(millis),
+                checkpoint: options.checkpoint,
+            };
+            let released = self.transport().release(lease.lock.as_str(), &body).await;
             return released.map(drop).map_err(as_loss);
         }
 
         drop(session.registration);
         let closed = session.session.close().await.map_err(as_loss)?;
         // A lease that the response does not list had already ended, unless the list is incomplete.
-        let is_listed = |lease: &LeaseRow| closed.released.iter().any(|it| it.fence == lease.fence);
+        let is_listed =
+            |lease: &GrantedLease| closed.released.iter().any(|it| it.fence == lease.fence);
         let is_complete = !closed.replayed && closed.released.len() < LISTED_MAX;
         if is_complete && !acquired.leases.iter().all(is_listed) {
             return Err(Error::Lost(LostCause::Broken { reason: None }));

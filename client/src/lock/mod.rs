@@ -15,6 +15,7 @@
 
 mod acquire;
 mod blocking;
+mod checkpoint;
 mod events;
 mod guard;
 mod keep;

@@ -1,5 +1,6 @@
 //! The methods that start an acquisition, and the builder for its options.
 
+use std::collections::HashSet;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::guard::{LockGuard, MultiGuard};
 use crate::client::Client;
 use crate::durations;
 use crate::error::Error;
-use crate::wire::{LockName, Mode, Want, Wants};
+use crate::wire::{AnyOf, LockName, Mode, Want, Wants};
 
 impl Client {
     /// Returns a request that acquires a lock when awaited. By default, the lock is exclusive, and
@@ -35,6 +36,7 @@ impl Client {
         LockRequest {
             client: self.clone(),
             locks: vec![(name.into(), Mode::Exclusive)],
+            is_any: false,
             options: Options::default(),
             guard: |guard| guard,
         }
@@ -47,6 +49,36 @@ impl Client {
     /// accidentally proceed without the lock.
     pub fn try_lock(&self, name: impl Into<String>) -> LockRequest {
         self.lock(name).wait(Duration::ZERO)
+    }
+
+    /// Returns a request that acquires exactly one of the given locks, up to 128: the first that is
+    /// available. Use it for a pool of named resources. [`LockGuard::name`] tells which lock you
+    /// hold.
+    ///
+    /// If no lock is available, the request waits in the queues of all of them. The lock is always
+    /// exclusive. Duplicate names are ignored.
+    ///
+    /// ```no_run
+    /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
+    /// let account = client.lock_any(["accounts/a", "accounts/b"]).await?;
+    /// println!("logging in with {}", account.name());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lock_any<L: Into<String>>(&self, names: impl IntoIterator<Item = L>) -> LockRequest {
+        let mut seen = HashSet::new();
+        let locks = names
+            .into_iter()
+            .map(|name| (name.into(), Mode::Exclusive))
+            .filter(|(name, _)| seen.insert(name.clone()))
+            .collect();
+        LockRequest {
+            client: self.clone(),
+            locks,
+            is_any: true,
+            options: Options::default(),
+            guard: |guard| guard,
+        }
     }
 
     /// Returns a request that acquires either all of the given locks, up to 128, or none of them.
@@ -69,6 +101,7 @@ impl Client {
         LockRequest {
             client: self.clone(),
             locks,
+            is_any: false,
             options: Options::default(),
             guard: MultiGuard,
         }
@@ -94,6 +127,8 @@ impl Client {
 pub struct LockRequest<G = LockGuard> {
     client: Client,
     locks: Vec<(String, Mode)>,
+    /// Whether any one of the locks is enough.
+    is_any: bool,
     options: Options,
     /// Converts the guard to the type that the caller receives, such as [`MultiGuard`].
     guard: fn(LockGuard) -> G,
@@ -113,8 +148,9 @@ impl LockRequest {
 
     /// Sets the lock mode. Default: exclusive.
     pub fn mode(mut self, mode: Mode) -> Self {
-        let (_name, lock_mode) = &mut self.locks[0];
-        *lock_mode = mode;
+        for (_name, lock_mode) in &mut self.locks {
+            *lock_mode = mode;
+        }
         self
     }
 
@@ -191,6 +227,7 @@ impl<G> LockRequest<G> {
         let Self {
             client,
             locks,
+            is_any,
             options,
             guard,
         } = self;
@@ -202,12 +239,13 @@ impl<G> LockRequest<G> {
             Ok(lock) => Ok(Want { lock, mode }),
             Err(error) => Err(Error::invalid("lock name", error)),
         };
-        let wants = locks
+        let wants: Vec<_> = locks
             .into_iter()
             .map(parse_want)
             .collect::<Result<_, _>>()?;
         let acquisition = Acquisition {
             sessions: client.sessions().clone(),
+            any: is_any.then(|| any_of(&wants)).transpose()?,
             wants: Wants::parse(wants).map_err(|error| Error::invalid("locks", error))?,
             options,
         };
@@ -220,6 +258,15 @@ impl<G> LockRequest<G> {
         held.validity.deliver()?;
         Ok(guard(LockGuard { held, client }))
     }
+}
+
+/// Validates the locks of [`Client::lock_any`].
+fn any_of(wants: &[Want]) -> Result<AnyOf, Error> {
+    if wants.iter().any(|want| want.mode != Mode::Exclusive) {
+        return Err(Error::invalid("mode", "must be exclusive for `lock_any`"));
+    }
+    let locks = wants.iter().map(|want| want.lock.clone()).collect();
+    AnyOf::parse(locks).map_err(|error| Error::invalid("locks", error))
 }
 
 impl<G: 'static> IntoFuture for LockRequest<G> {

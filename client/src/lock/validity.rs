@@ -18,7 +18,6 @@ use std::sync::Mutex;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use lockring_core::Want;
 use tokio::sync::Notify;
 
 use crate::countdown::{BootTime, countdown_end, lifetime, sleep_until};
@@ -26,7 +25,7 @@ use crate::error::{Error, LostCause};
 use crate::locked;
 use crate::session::Session;
 use crate::session::renewals::Registration;
-use crate::wire::{GrantedLease, HeldLease, LeaseCheck, LeaseRow, Wants};
+use crate::wire::{GrantedLease, HeldLease, LeaseCheck, LockName, Wants};
 
 /// An operator's request to release a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,21 +136,30 @@ impl Validity {
         .await
     }
 
-    /// Makes renewals look up the wanted lock, and waits until one of them reports that it was
-    /// granted. Returns when that renewal was sent, and the lease.
-    pub(super) async fn granted_by_renewal(&self, want: &Want) -> (BootTime, GrantedLease) {
-        self.update(|state| state.check.awaited = Some(want.lock.clone()));
+    /// Makes renewals look up the `awaited` locks, and waits until one of them reports that such a
+    /// lock was granted. Returns when that renewal was sent, and the lease.
+    pub(super) async fn granted_by_renewal(
+        &self,
+        awaited: &[LockName],
+    ) -> (BootTime, GrantedLease) {
+        self.update(|state| match awaited {
+            [lock] => state.check.awaited = Some(lock.clone()),
+            _ => state.check.awaits_any = Some(true),
+        });
         self.wait_for_state(|state| {
             let (sent, lease) = state.reported.as_ref()?;
-            (lease.lock == want.lock).then(|| (*sent, (**lease).clone()))
+            awaited
+                .contains(&lease.lock)
+                .then(|| (*sent, (**lease).clone()))
         })
         .await
     }
 
     /// Records that `leases` were granted, and that their maximum hold time runs out at `end`.
-    pub(super) fn grant(&self, leases: &[LeaseRow], end: BootTime) {
+    pub(super) fn grant(&self, leases: &[GrantedLease], end: BootTime) {
         self.update(|state| {
             state.check.awaited = None;
+            state.check.awaits_any = None;
             state
                 .check
                 .held

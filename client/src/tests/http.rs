@@ -122,6 +122,7 @@ impl Request {
                     value: String::new(),
                     reclaim: false,
                     arrived: None,
+                    any: None,
                 })
             }
             ("POST", ["locks", lock, "release"]) => {
@@ -131,6 +132,7 @@ impl Request {
                     lock: name(lock),
                     fence: release.fence.unwrap(),
                     once_per_ms: release.once_per_ms.unwrap_or(0),
+                    checkpoint: None,
                 })
             }
             ("GET", ["", "healthz"]) => return Wanted::Health,
@@ -281,6 +283,8 @@ impl Cluster {
                 hold_ends_in_ms: grant.hold_until.map(|until| until.ms_since(clock)),
                 opened: self.term(grant.session),
                 replayed,
+                checkpoint: None,
+                checkpoint_version: None,
             },
         )
     }
@@ -305,6 +309,8 @@ impl Cluster {
                 hold_ends_in_ms: grant
                     .hold_until
                     .map(|end| end.ms_since(self.machine.clock())),
+                checkpoint: None,
+                checkpoint_version: None,
             })
         });
         let (expires_in_ms, cause) = match renewal {

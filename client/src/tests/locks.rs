@@ -71,6 +71,7 @@ async fn another_lease_of_the_session_neither_causes_nor_hides_a_loss() {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         }));
     };
     acquire("other");

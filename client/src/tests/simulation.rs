@@ -283,6 +283,7 @@ impl Simulation {
                         // If the lock was granted in the meantime, the client can obtain the lease
                         // by retrying with the same idempotency key.
                         keeps_lease: true,
+                        any: None,
                     });
                     let (_, events) = self.cluster.apply(self.now, None, op);
                     self.follow(events);

@@ -18,7 +18,7 @@ use crate::countdown::BootTime;
 use crate::error::Error;
 use crate::system;
 use crate::wire::{
-    ErrorCode, Granted, GrantedAll, GrantedLease, LeaseRow, POLL_WINDOW_MS, Queued, SessionTerm,
+    ErrorCode, Granted, GrantedAll, GrantedLease, POLL_WINDOW_MS, Queued, SessionTerm,
 };
 
 /// The maximum time from the start of the request that joins the queue to the first long poll, even
@@ -47,7 +47,7 @@ static LONG_POLL_PERMITS: LazyLock<Semaphore> = LazyLock::new(|| {
 /// The response to a successful request for one lock or for multiple locks.
 pub(crate) trait Grant: DeserializeOwned {
     fn hold_ends_in_ms(&self) -> Option<u64>;
-    fn into_leases(self) -> Vec<LeaseRow>;
+    fn into_leases(self) -> Vec<GrantedLease>;
     fn opened(&self) -> Option<SessionTerm> {
         None
     }
@@ -62,12 +62,15 @@ impl Grant for Granted {
         self.hold_ends_in_ms
     }
 
-    fn into_leases(self) -> Vec<LeaseRow> {
-        vec![LeaseRow {
+    fn into_leases(self) -> Vec<GrantedLease> {
+        vec![GrantedLease {
             lock: self.lock,
             mode: self.mode,
             index: self.index,
             fence: self.fence,
+            hold_ends_in_ms: self.hold_ends_in_ms,
+            checkpoint: self.checkpoint,
+            checkpoint_version: self.checkpoint_version,
         }]
     }
 }
@@ -77,13 +80,8 @@ impl Grant for GrantedLease {
         self.hold_ends_in_ms
     }
 
-    fn into_leases(self) -> Vec<LeaseRow> {
-        vec![LeaseRow {
-            lock: self.lock,
-            mode: self.mode,
-            index: self.index,
-            fence: self.fence,
-        }]
+    fn into_leases(self) -> Vec<GrantedLease> {
+        vec![self]
     }
 }
 
@@ -96,7 +94,7 @@ impl Grant for GrantedAll {
         self.hold_ends_in_ms
     }
 
-    fn into_leases(self) -> Vec<LeaseRow> {
+    fn into_leases(self) -> Vec<GrantedLease> {
         self.leases
     }
 }

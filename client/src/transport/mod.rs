@@ -17,6 +17,7 @@ pub(crate) mod acquire;
 mod attempt;
 mod batch;
 mod call;
+pub(crate) mod checkpoint;
 pub(crate) mod connection;
 pub(crate) mod endpoint;
 pub(crate) mod endpoints;

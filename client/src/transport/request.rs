@@ -92,11 +92,14 @@ impl Request {
         let path = &self.path;
         let is_admin_request = path.ends_with("/revoke")
             || path.ends_with("/break")
+            // An operator's deletion of a checkpoint.
+            || (self.method == Method::Delete && path.starts_with(route::LOCKS))
             // Only an operator's request to terminate a session has a `reason` parameter.
             || path.contains("?reason=");
         let is_lock_or_session = path.starts_with(route::LOCKS)
             || path.starts_with(route::SESSIONS)
-            || path == route::ACQUIRE;
+            || path == route::ACQUIRE
+            || path == route::ACQUIRE_ANY;
         let is_poll = matches!(self.wait, Wait::Queued | Wait::Granted);
         let is_write = self.method != Method::Get;
         is_write && is_lock_or_session && !is_admin_request && !is_poll

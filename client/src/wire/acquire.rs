@@ -1,10 +1,10 @@
-//! Requests and responses for acquiring one lock, or multiple locks atomically.
+//! Requests and responses for acquiring one lock, any lock of a list, or multiple locks atomically.
 
 use serde::{Deserialize, Serialize};
 
-use lockring_core::{Fence, LeaseRow, LockName, Mode, Owner, SessionId, Wants};
+use lockring_core::{AnyOf, CheckpointText, Fence, LockName, Mode, Owner, SessionId, Wants};
 
-use super::OpenSession;
+use super::{GrantedLease, OpenSession};
 
 /// How long a single acquire request can block, in milliseconds. The limit exists because proxies
 /// commonly close requests that are idle for 30 s. To wait longer, a client sends
@@ -66,6 +66,78 @@ pub struct Acquire {
     pub reclaim: Option<bool>,
 }
 
+/// Body of `POST /v1/acquire-any`, which acquires exactly one of the listed locks, exclusively.
+///
+/// Apart from `locks`, the fields are optional, and mean the same as in `Acquire`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AcquireAny {
+    /// Lock names, in order of preference. Each lock can be listed only once.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<LockName>))]
+    pub locks: AnyOf,
+    /// ID of the session that will hold the lock. Default: open a new session for this lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<SessionId>,
+    /// Opens a session with these settings and the ID in `session`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open: Option<OpenSession>,
+    /// TTL of the new session in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// If `true`, the new session never expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_expiry: Option<bool>,
+    /// Owner label of the new session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
+    /// How long to wait if none of the locks is available, in milliseconds. Default: 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_ms: Option<u64>,
+    /// Maximum hold time in milliseconds. Default: unlimited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_hold_ms: Option<u64>,
+    /// Value to attach to the lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+}
+
+impl AcquireAny {
+    /// Combines a list with the options of a request for one lock, except `mode` and `reclaim`.
+    #[must_use]
+    pub fn new(locks: AnyOf, options: Acquire) -> Self {
+        Self {
+            locks,
+            session: options.session,
+            open: options.open,
+            ttl_ms: options.ttl_ms,
+            no_expiry: options.no_expiry,
+            owner: options.owner,
+            wait_ms: options.wait_ms,
+            max_hold_ms: options.max_hold_ms,
+            value: options.value,
+        }
+    }
+
+    /// The inverse of [`Self::new`].
+    #[must_use]
+    pub fn into_parts(self) -> (AnyOf, Acquire) {
+        let options = Acquire {
+            session: self.session,
+            open: self.open,
+            ttl_ms: self.ttl_ms,
+            no_expiry: self.no_expiry,
+            owner: self.owner,
+            mode: None,
+            wait_ms: self.wait_ms,
+            max_hold_ms: self.max_hold_ms,
+            value: self.value,
+            reclaim: None,
+        };
+        (self.locks, options)
+    }
+}
+
 /// Body of `POST /v1/acquire`, which atomically acquires either all of the listed locks or none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -119,6 +191,12 @@ pub struct Granted {
     /// `max_hold_ms`. Count this time from the moment before you sent the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold_ends_in_ms: Option<u64>,
+    /// The lock's checkpoint. Omitted if the lock has none, which differs from an empty text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<CheckpointText>,
+    /// Version to send with the next write of the checkpoint. Omitted if it is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_version: Option<u64>,
     /// The session that the request has opened. Only set if the request has `open`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub opened: Option<SessionTerm>,
@@ -134,7 +212,7 @@ pub struct GrantedAll {
     /// ID of the session that holds the locks.
     pub session: SessionId,
     /// The leases, ordered by lock name.
-    pub leases: Vec<LeaseRow>,
+    pub leases: Vec<GrantedLease>,
     /// Milliseconds for which you may use all of the locks without renewing the session, or `null`
     /// if there is no limit. Count this time from the moment before you sent the request. Counting
     /// from the arrival of the response overestimates how long the leases are valid.
@@ -159,7 +237,8 @@ pub struct GrantedAll {
 pub struct Queued {
     /// ID of the queue entry.
     pub ticket: u64,
-    /// Number of requests ahead of this request in the queue.
+    /// Number of requests ahead of this request in the queue. For a list of locks, this is the
+    /// queue of the first lock.
     pub position: u32,
     /// Milliseconds to wait before retrying the request. If 0, retry immediately.
     pub retry_after_ms: u64,

@@ -111,7 +111,8 @@ error_codes! {
     /// the member name is already in use.
     Held: "held", 409, NoEffect, Never, "the lock is held";
     /// The session already holds the lock, or is waiting for it, in a different mode. A lease
-    /// cannot be upgraded or downgraded.
+    /// cannot be upgraded or downgraded. A session also cannot wait for one lock in two different
+    /// lists of locks.
     ModeConflict: "mode_conflict", 409, NoEffect, Never,
         "the session holds or is waiting for the lock in a different mode";
     /// The lock is temporarily unavailable. Usually, either a session with a lock delay lost the
@@ -126,8 +127,13 @@ error_codes! {
     SessionGone: "session_gone", 410, NoEffect, Never, "the session does not exist or has ended";
     /// The fencing token does not match a current lease of the lock, or the lease belongs to a
     /// different session or owner. For a ring request, the error means that the member has rejoined
-    /// with a different session.
+    /// with a different session. For a write of a checkpoint, it can also mean that the session has
+    /// ended, or that the lease is not exclusive.
     FenceStale: "fence_stale", 412, NoEffect, Never, "the fencing token is stale";
+    /// The checkpoint has changed since the `version` in the request, for example because an
+    /// earlier write timed out but took effect. The `version` field gives the current version. If
+    /// this is your latest write, send it again with that version and a new idempotency key.
+    VersionStale: "version_stale", 412, NoEffect, Never, "the checkpoint has a different version";
     /// This request or an earlier attempt of it was granted a lease, but the lease has since ended,
     /// and another client may now hold the lock. If the request acquired multiple locks, the
     /// session may still hold the remaining locks.
@@ -144,8 +150,8 @@ error_codes! {
     /// whether it is a retry. This attempt had no effect, but an earlier attempt may have taken
     /// effect.
     StaleRequest: "stale_request", 409, NoEffect, Never, "the request is too old to be retried";
-    /// The path, node, ring or ring member does not exist, or no session ID starts with the given
-    /// prefix.
+    /// The path, checkpoint, node, ring or ring member does not exist, or no session ID starts with
+    /// the given prefix.
     NotFound: "not_found", 404, NoEffect, Never, "not found";
     /// A body field, parameter or header has an invalid value.
     Invalid: "invalid", 422, NoEffect, Never, "invalid value";

@@ -4,6 +4,8 @@
 use lockring_core::{Fence, Owner, Reason, SessionId};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::CheckpointWrite;
+
 /// Body of `POST /v1/locks/{name}/release`. Exactly one of `session` and `owner` is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,9 +26,13 @@ pub struct Release {
     pub fence: Option<Fence>,
     /// Period in milliseconds for a job that should run once per period, at most 366 days. The lock
     /// is delayed, and cannot be acquired again, until this time has elapsed since the lease was
-    /// granted. Omit the field if the job failed, so that the job can be retried immediately.
+    /// granted. Omit the field if the job failed, so that the job can be retried immediately. Not
+    /// allowed for a lease on only some permits of a semaphore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub once_per_ms: Option<u64>,
+    /// Last write of the lock's checkpoint. If the write is rejected, the lock is not released.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<CheckpointWrite>,
 }
 
 /// Response to a successful release.

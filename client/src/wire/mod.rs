@@ -25,6 +25,7 @@
 
 mod acquire;
 mod batch;
+mod checkpoints;
 mod cluster;
 mod code;
 mod events;
@@ -42,14 +43,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
 // The stable API: the types that the documented methods of the client take or return.
+pub use checkpoints::{Checkpoint, CheckpointDeleted, CheckpointPage, CheckpointsQuery};
 pub use cluster::{Cluster, InitCluster, Latency, NewLeader, Node, NodeRole};
 pub use code::{Certainty, ErrorCode};
 pub use events::{Event, EventKind, Gap, LeaseEndCause, Why, WhyQuery};
 pub use events::{HistoryOrder, HistoryPage, HistoryQuery};
 pub use leases::{Broken, Revoking};
 pub use lockring_core::{
-    Addresses, DelayCause, Fence, Invalid, LockName, MemberName, MemberState, Mode, Moving, Owner,
-    Permits, Reason, RingName, SessionEndCause, SessionId, TableParts, Weight,
+    Addresses, CheckpointText, DelayCause, Fence, Invalid, LockName, MemberName, MemberState, Mode,
+    Moving, Owner, Permits, Reason, RingName, SessionEndCause, SessionId, TableParts, Weight,
 };
 pub use locks::{
     Check, Consistency, Holder, Lock, LockPage, LockState, LocksQuery, Top, TopLock, TopOrder,
@@ -67,11 +69,12 @@ pub use sessions::{Closed, ClosedLease, SessionPage, SessionRow, SessionsQuery};
 pub use {
     acquire::*,
     batch::*,
+    checkpoints::*,
     cluster::*,
     code::*,
     events::*,
     leases::*,
-    lockring_core::{LeaseRow, SlotRange, WaitRow, Want, Wants},
+    lockring_core::{AnyOf, LeaseRow, SlotRange, WaitRow, Want, Wants},
     locks::*,
     problem::*,
     rings::*,

@@ -65,6 +65,9 @@ pub struct Problem {
         deserialize_with = "present"
     )]
     pub highest_fence: Option<Option<Fence>>,
+    /// For `version_stale`: the current version of the checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
     /// For `invalid`: the name of the invalid field, parameter or header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,

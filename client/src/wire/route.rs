@@ -16,6 +16,10 @@ pub const SESSION_RENEW: &str = "/v1/sessions/{id}/renew";
 pub const SESSION_EVENTS: &str = "/v1/sessions/{id}/events";
 /// POST acquires multiple locks atomically.
 pub const ACQUIRE: &str = "/v1/acquire";
+/// POST acquires any one lock of a list.
+pub const ACQUIRE_ANY: &str = "/v1/acquire-any";
+/// GET lists checkpoints.
+pub const CHECKPOINTS: &str = "/v1/checkpoints";
 /// POST sends a batch of requests.
 pub const BATCH: &str = "/v1/batch";
 /// GET streams the events of all locks.
@@ -34,6 +38,8 @@ pub const LOCK_ACQUIRE: &str = "/v1/locks/{name}/acquire";
 pub const LOCK_RELEASE: &str = "/v1/locks/{name}/release";
 /// PUT sets the lease value.
 pub const LOCK_VALUE: &str = "/v1/locks/{name}/value";
+/// PUT writes the checkpoint of a lock, GET reads it, and DELETE deletes it as an operator.
+pub const LOCK_CHECKPOINT: &str = "/v1/locks/{name}/checkpoint";
 /// POST asks the holders to release a lock by a deadline.
 pub const LOCK_REVOKE: &str = "/v1/locks/{name}/revoke";
 /// POST ends the leases of a lock immediately.
@@ -118,6 +124,8 @@ paths! {
     release(&str) = LOCKS "/release";
     /// Path of a lease value.
     value(&str) = LOCKS "/value";
+    /// Path of a checkpoint.
+    checkpoint(&str) = LOCKS "/checkpoint";
     /// Path for revoking a lock, which asks the holders to release it.
     revoke(&str) = LOCKS "/revoke";
     /// Path for breaking a lock. The function cannot be named `break`, which is a Rust keyword.

@@ -7,7 +7,8 @@
 use serde::{Deserialize, Serialize};
 
 use lockring_core::{
-    Fence, LeaseRow, LockName, Mode, Owner, Reason, SessionEndCause, SessionId, WaitRow,
+    CheckpointText, Fence, LeaseRow, LockName, Mode, Owner, Reason, SessionEndCause, SessionId,
+    WaitRow,
 };
 
 use super::{Consistency, ErrorCode};
@@ -66,6 +67,10 @@ pub struct LeaseCheck {
     /// contains the lease in `granted`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awaited: Option<LockName>,
+    /// If `true`, the client is waiting for any lock of a list, in a session without other leases.
+    /// If the session holds a lock, the response contains its first lease by name in `granted`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaits_any: Option<bool>,
 }
 
 /// A lease that the client was granted.
@@ -79,7 +84,7 @@ pub struct HeldLease {
     pub fence: Fence,
 }
 
-/// A lease that was granted while the client was waiting for the lock.
+/// A lease that was granted while the client was waiting for the lock, or among multiple locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GrantedLease {
@@ -93,11 +98,17 @@ pub struct GrantedLease {
     pub index: Option<u32>,
     /// Fencing token of the lease.
     pub fence: Fence,
-    /// Milliseconds until the lease ends regardless of renewals. Only set if the lease has a
-    /// `max_hold_ms` or has been revoked. Count this time from the moment before you sent the
-    /// request.
+    /// Milliseconds until the lease ends regardless of renewals. Only set in a renewal, if the
+    /// lease has a `max_hold_ms` or has been revoked. Count this time from the moment before you
+    /// sent the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold_ends_in_ms: Option<u64>,
+    /// The lock's checkpoint. Omitted if the lock has none, which differs from an empty text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<CheckpointText>,
+    /// Version to send with the next write of the checkpoint. Omitted if it is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_version: Option<u64>,
 }
 
 /// Response to a successful renewal.
@@ -188,7 +199,7 @@ pub struct SessionRenewal {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<Fence>,
     /// The session's lease on the `awaited` lock. See `Renewed`. A response contains at most 1,000
-    /// such leases.
+    /// such leases, and fewer if their checkpoints are large.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub granted: Option<GrantedLease>,
     /// Leases of the session that an operator has revoked. See `Renewed`.

@@ -1,9 +1,11 @@
 //! Acquires a lock, or queues a request for it.
 
 use core::num::NonZeroU64;
+use core::slice;
 
 use super::*;
 use crate::level;
+use crate::outcome::Grant;
 
 /// Acquires a lock.
 ///
@@ -38,6 +40,9 @@ pub struct Acquire {
     /// The request does not replace a session that was opened in a later revision, because its
     /// caller may be an earlier attempt that was cancelled. See [`Refusal::Overtaken`].
     pub arrived: Option<u64>,
+    /// A list that replaces `lock`: the request is granted exactly one of these locks, the first
+    /// that is available. Until then, it waits in the queue of each lock. `reclaim` does not apply.
+    pub any: Option<AnyOf>,
 }
 
 /// The session that acquires a lock.
@@ -85,13 +90,16 @@ impl Operation for Acquire {
             }
             Acquirer::Opening(new) => (Sender::NewSession(new.token_id), 2, Dedup::Exact),
         };
+        let locks = self.locks();
         Rules {
             sender,
-            target: Target::Locks(vec![&self.lock]),
-            cost,
+            target: Target::Locks(locks.iter().collect()),
+            // Each further lock costs 2: one for joining its queue, and one for leaving it later.
+            cost: cost + 2 * (locks.len() - 1),
             is_high_priority: false,
             dedup,
             level: match self {
+                Self { any: Some(_), .. } => level::ANY_OF,
                 Self {
                     by: Acquirer::Opening(_),
                     ..
@@ -112,7 +120,6 @@ impl Operation for Acquire {
             Limit::ValueBytes,
         )?;
 
-        let lock = &self.lock;
         if let Some(new) = self.reclaimer()
             && let Some(old) = self.predecessor(machine, new)
         {
@@ -130,39 +137,64 @@ impl Operation for Acquire {
             Acquirer::Opening(new) => machine.check_chosen_session(new)?,
         }
 
-        let admission = machine.check_lease(lock, self.mode, self.wait_ms)?;
-        self.check_usage(machine, admission)?;
+        let id = self.by.session();
+        let (admission, choice) = machine.check_any(self.locks(), self.mode, self.wait_ms)?;
+        let lock = &self.locks()[usize::from(choice)];
+        let locks = match admission {
+            Admission::Grant => slice::from_ref(lock),
+            Admission::Enqueue => self.locks(),
+        };
+        if locks.len() > 1 {
+            machine.check_leases_per_session(id, locks.len())?;
+        }
+        self.check_usage(machine, locks, admission)?;
         if admission == Admission::Grant {
             machine.check_grant(lock, self.mode)?;
         }
 
         match &self.by {
             Acquirer::Session(_) => {}
-            Acquirer::OneLease(new) => self.start_session(machine, new, admission),
+            Acquirer::OneLease(new) => self.start_session(machine, new, lock, admission),
             Acquirer::Opening(new) => {
                 machine.open_session(new);
             }
         }
 
-        let id = self.by.session();
         let wait_until = machine.wait_deadline(self.wait_ms);
         let spec = spec_of(self.mode, self.max_hold_ms, &self.value);
         Ok(match admission {
-            Admission::Grant => Outcome::Granted(machine.grant(id, lock, spec)),
-            Admission::Enqueue => Outcome::Queued(machine.enqueue(id, lock, spec, wait_until)),
+            Admission::Grant => Outcome::Granted(Grant {
+                choice,
+                ..machine.grant(id, lock, spec)
+            }),
+            Admission::Enqueue => Outcome::Queued(machine.enqueue(id, locks, &spec, wait_until)),
         })
     }
 }
 
 impl Acquire {
-    /// Opens the single-lease session for a lease or a waiter.
+    /// The locks of which the request is granted one, in order of preference. [`Grant::choice`] is
+    /// an index into this list.
+    #[must_use]
+    pub fn locks(&self) -> &[LockName] {
+        self.any.as_deref().unwrap_or(slice::from_ref(&self.lock))
+    }
+
+    /// Returns the lock of a grant that is the outcome of this request.
+    #[must_use]
+    pub fn granted_lock(&self, grant: &Grant) -> &LockName {
+        &self.locks()[usize::from(grant.choice)]
+    }
+
+    /// Opens the single-lease session for a lease on `lock`, or for a wait whose first lock it is.
     pub(super) fn start_session(
         &self,
         machine: &mut Machine,
         new: &NewSession,
+        lock: &LockName,
         admission: Admission,
     ) {
-        let lock = self.lock.clone();
+        let lock = lock.clone();
         let (expires_at, state) = match admission {
             Admission::Grant => (machine.clock.plus_ms(new.ttl.ms()), State::Holding(lock)),
             Admission::Enqueue => (machine.wait_deadline(self.wait_ms), State::Waiting(lock)),
@@ -175,19 +207,28 @@ impl Acquire {
         machine.start_session(new.session, session);
     }
 
-    /// Rejects the request if the new lease or waiter would exceed a quota or the limit on stored
-    /// bytes.
-    fn check_usage(&self, machine: &Machine, admission: Admission) -> Result<(), Refusal> {
+    /// Rejects the request if the new lease or the waiters for `locks` would exceed a quota or the
+    /// limit on stored bytes.
+    fn check_usage(
+        &self,
+        machine: &Machine,
+        locks: &[LockName],
+        admission: Admission,
+    ) -> Result<(), Refusal> {
+        let lock = &locks[0];
         let added = match admission {
-            Admission::Grant => Usage::lease(&self.lock, &self.value),
-            Admission::Enqueue => Usage::wait(&self.lock, &self.value) + Usage::waiting_calls(1),
+            Admission::Grant => Usage::lease(lock, &self.value),
+            Admission::Enqueue => locks
+                .iter()
+                .map(|lock| Usage::wait(lock, &self.value))
+                .fold(Usage::waiting_calls(1), |sum, wait| sum + wait),
         };
         match &self.by {
             Acquirer::Session(id) => machine.check_usage(machine.expect_token_id(*id), added),
             Acquirer::OneLease(new) => {
-                let mut session = Usage::session(&new.owner, Some(&self.lock));
+                let mut session = Usage::session(&new.owner, Some(lock));
                 if self.reclaimer().is_some() {
-                    session = session + Usage::reclaimable(&self.lock);
+                    session = session + Usage::reclaimable(lock);
                 }
                 machine.check_usage(new.token_id, added + session)
             }
@@ -197,29 +238,35 @@ impl Acquire {
         }
     }
 
-    /// Handles a request from a session that already holds the lock or is waiting for it. Returns
-    /// `None` if the session does neither.
+    /// Handles a request from a session that already holds one of the locks or is waiting for it.
+    /// Returns `None` if the session does neither.
     fn acquire_again(
         &self,
         machine: &mut Machine,
         id: SessionId,
     ) -> Result<Option<Outcome>, Refusal> {
-        let lock = &self.lock;
-        let held = machine.locks.lease_of(id, lock).map(Lease::mode);
-        let wait = machine
-            .locks
-            .wait_of(id, lock)
-            .map(|(_, waiter)| (waiter.ticket, waiter.spec.mode));
-        let Some(mode) = held.or(wait.map(|(_, mode)| mode)) else {
+        let known = self.locks().iter().zip(0..).find_map(|(lock, choice)| {
+            let held = machine.locks.lease_of(id, lock).map(Lease::mode);
+            let waiter = machine.locks.wait_of(id, lock).map(|(_, waiter)| waiter);
+            let mode = held.or(waiter.map(|waiter| waiter.spec.mode))?;
+            Some((lock, choice, mode, waiter.map(|waiter| waiter.ticket)))
+        });
+        let Some((lock, choice, mode, ticket)) = known else {
             return Ok(None);
         };
         if mode != self.mode {
             let lock = lock.clone();
             return Err(Refusal::ModeConflict { lock, mode });
         }
-        match wait {
-            Some((ticket, _)) => machine.join_wait(lock, ticket, self.wait_ms).map(Some),
-            None => Ok(Some(Outcome::Granted(machine.grant_again(id, lock)))),
+
+        let Some(ticket) = ticket else {
+            let grant = machine.grant_again(id, lock);
+            return Ok(Some(Outcome::Granted(Grant { choice, ..grant })));
+        };
+        // Requests that share a wait share its outcome, so they must accept the same locks.
+        if *machine.locks.awaited(lock, ticket) != *self.locks() {
+            return Err(Refusal::WaitConflict { lock: lock.clone() });
         }
+        machine.join_wait(lock, ticket, self.wait_ms).map(Some)
     }
 }

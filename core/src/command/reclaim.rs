@@ -10,8 +10,9 @@ use crate::outcome::Grant;
 impl Acquire {
     /// Returns the session to open if this request reclaims.
     pub(super) fn reclaimer(&self) -> Option<&NewSession> {
+        let reclaims = self.reclaim && self.mode == Mode::Exclusive && self.any.is_none();
         match &self.by {
-            Acquirer::OneLease(new) if self.reclaim && self.mode == Mode::Exclusive => Some(new),
+            Acquirer::OneLease(new) if reclaims => Some(new),
             Acquirer::OneLease(_) | Acquirer::Session(_) | Acquirer::Opening(_) => None,
         }
     }
@@ -72,7 +73,7 @@ impl Acquire {
         // Waiters are granted a freed lock only at the end of the revision, when it is held again.
         machine.end_lease(lock, old.fence, LeaseEnd::Reclaimed);
         machine.end_session(old.session, SessionEndCause::Reclaimed, None);
-        self.start_session(machine, new, Admission::Grant);
+        self.start_session(machine, new, lock, Admission::Grant);
         Ok(Outcome::Granted(Grant {
             has_replaced: true,
             ..machine.grant(new.session, lock, spec)
@@ -100,7 +101,7 @@ impl Acquire {
         let superseded = Refusal::Superseded { lock: lock.clone() };
         machine.end_wait(lock, ticket, Some(superseded));
         machine.end_session(old, SessionEndCause::Reclaimed, None);
-        self.start_session(machine, new, Admission::Enqueue);
+        self.start_session(machine, new, lock, Admission::Enqueue);
         let waiter = Waiter {
             session: new.session,
             ticket,

@@ -1,6 +1,7 @@
 //! Releases a lease.
 
 use super::*;
+use crate::level;
 
 /// Releases a lease. The request is rejected unless the session holds the lease with this fencing
 /// token.
@@ -15,8 +16,11 @@ pub struct Release {
     /// The period of a once-per-period job in milliseconds, or 0 for an ordinary release.
     ///
     /// The lock is not granted again until this time has passed since the start of the lease. The
-    /// period is capped at [`limits::ONCE_PER_MS_MAX`].
+    /// period is capped at [`limits::ONCE_PER_MS_MAX`]. A lease on only some permits of a
+    /// semaphore cannot start a period, which would delay the other permits too.
     pub once_per_ms: u64,
+    /// The last write of the checkpoint. If it is rejected, the lease is not released either.
+    pub checkpoint: Option<CheckpointWrite>,
 }
 
 impl Operation for Release {
@@ -27,7 +31,7 @@ impl Operation for Release {
             cost: 1,
             is_high_priority: true,
             dedup: Dedup::Exact,
-            level: 0,
+            level: self.checkpoint.as_ref().map_or(0, |_| level::CHECKPOINTS),
         }
     }
 
@@ -37,7 +41,18 @@ impl Operation for Release {
         }
 
         let (holder, fence) = self.target(machine);
-        let since = machine.lease_with(holder, &self.lock, fence)?.since();
+        let lease = machine.lease_with(holder, &self.lock, fence)?;
+        let since = lease.since();
+        if self.once_per_ms > 0
+            && matches!(lease.mode(), Mode::Permits { permits, of } if permits < of)
+            && machine.level >= level::ANY_OF
+        {
+            return Err(Refusal::PeriodOnPermits);
+        }
+
+        if let Some(write) = &self.checkpoint {
+            write.run(machine, holder, &self.lock, fence)?;
+        }
         machine.end_lease(&self.lock, fence, LeaseEnd::Released);
 
         if self.once_per_ms > 0 {

@@ -1,6 +1,7 @@
 //! Releases a reclaimable lease for a client that does not know the lease's session.
 
 use super::*;
+use crate::level;
 use crate::name::{Owner, TokenId};
 
 /// Releases the lease that was acquired with [`Acquire::reclaim`] by this access token and owner.
@@ -17,6 +18,8 @@ pub struct ReleaseByOwner {
     pub fence: Option<Fence>,
     /// See [`Release::once_per_ms`].
     pub once_per_ms: u64,
+    /// See [`Release::checkpoint`].
+    pub checkpoint: Option<CheckpointWrite>,
 }
 
 impl Operation for ReleaseByOwner {
@@ -27,7 +30,7 @@ impl Operation for ReleaseByOwner {
             cost: 1,
             is_high_priority: true,
             dedup: Dedup::Exact,
-            level: 1,
+            level: self.checkpoint.as_ref().map_or(1, |_| level::CHECKPOINTS),
         }
     }
 
@@ -43,6 +46,7 @@ impl Operation for ReleaseByOwner {
             lock: lock.clone(),
             fence: self.fence.unwrap_or(lease.fence),
             once_per_ms: self.once_per_ms,
+            checkpoint: self.checkpoint.clone(),
         };
         release.run(machine)
     }

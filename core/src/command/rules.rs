@@ -1,6 +1,7 @@
 //! The properties of an operation that authorization, scheduling and deduplication need before it
 //! runs.
 
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::{Op, Request, ring};
@@ -117,9 +118,34 @@ impl Machine {
     /// Returns [`Rules::cost`] plus the cost that depends on the current state.
     ///
     /// A ring operation takes longer the more members the ring has. Ending a session also changes
-    /// every ring in which the session has members.
+    /// every ring in which the session has members. Ending a wait for any of several locks changes
+    /// the queues of all of them.
     #[must_use]
     pub fn cost(&self, rules: &Rules<'_>) -> usize {
+        self.cost_with_rings(rules) + self.cost_of_lists(rules)
+    }
+
+    /// Returns the number of queue positions, in waits for any of several locks, that the operation
+    /// removes regardless of the entry's cleanup budget if those waits have timed out.
+    fn cost_of_lists(&self, rules: &Rules<'_>) -> usize {
+        let id = match (&rules.target, rules.sender) {
+            _ if !self.locks.has_lists() => return 0,
+            (&Target::OtherSession(id), _) | (_, Sender::Session(id)) => id,
+            _ => return 0,
+        };
+        let own = match self.sessions.get(id).map(|session| &session.state) {
+            Some(State::Waiting(lock)) => Some(lock),
+            _ => None,
+        };
+        let locks = rules.target.locks().iter().copied().chain(own);
+        let tickets: BTreeSet<_> = locks
+            .filter_map(|lock| Some(self.locks.wait_of(id, lock)?.1.ticket))
+            .collect();
+        let lengths = tickets.iter().map(|it| self.locks.list_of(*it).count());
+        lengths.sum()
+    }
+
+    fn cost_with_rings(&self, rules: &Rules<'_>) -> usize {
         let ring_size_cost = |name: &RingName| self.rings.get(name).map_or(0, ring::cost_of_size);
         let is_single_lease = |id: SessionId| {
             self.sessions

@@ -14,6 +14,8 @@ mod row;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Deref;
 
 use crate::fence::Fence;
 use crate::name::{LockName, Reason, SessionId};
@@ -45,9 +47,27 @@ pub(crate) struct Table {
     pub(crate) delayed: usize,
     /// An index from each session and lock to the ticket of the session's waiter.
     waits: BTreeMap<(SessionId, LockName), u64>,
+    /// An index of the waiters for any of several locks, by ticket and [`LeaseSpec::choice`].
+    lists: BTreeMap<(u64, u8), LockName>,
     /// A cached [`LockName::floor`], which sorts before all lock names. It is the lower bound for
     /// range queries on the indexes.
     floor: LockName,
+}
+
+/// The locks in whose queues one request waits, in its order of preference.
+pub(crate) enum Awaited {
+    One(LockName),
+    Any(Vec<LockName>),
+}
+
+impl Deref for Awaited {
+    type Target = [LockName];
+    fn deref(&self) -> &[LockName] {
+        match self {
+            Self::One(lock) => core::slice::from_ref(lock),
+            Self::Any(locks) => locks,
+        }
+    }
 }
 
 impl Default for Table {
@@ -58,6 +78,7 @@ impl Default for Table {
             revoked: BTreeSet::new(),
             delayed: 0,
             waits: BTreeMap::new(),
+            lists: BTreeMap::new(),
             floor: LockName::floor(),
         }
     }
@@ -86,6 +107,9 @@ impl Table {
                 let wait = (waiter.session, name.clone());
                 if table.waits.insert(wait, waiter.ticket).is_some() {
                     return None;
+                }
+                if let Some(choice) = waiter.spec.choice {
+                    table.lists.insert((waiter.ticket, choice), name.clone());
                 }
             }
         }
@@ -156,6 +180,25 @@ impl Table {
     /// Returns the queue position and the waiter with this ticket.
     pub(crate) fn waiter(&self, name: &LockName, ticket: u64) -> Option<(u32, &Waiter)> {
         self.rows.get(name)?.waiter(ticket)
+    }
+
+    /// Returns whether any request is waiting for any of several locks.
+    pub(crate) fn has_lists(&self) -> bool {
+        !self.lists.is_empty()
+    }
+
+    /// Returns the locks of a wait for any of several locks, or nothing for any other ticket.
+    pub(crate) fn list_of(&self, ticket: u64) -> impl Iterator<Item = &LockName> {
+        let rows = self.lists.range((ticket, 0)..=(ticket, u8::MAX));
+        rows.map(|(_, name)| name)
+    }
+
+    /// Returns all locks of the request that waits with this ticket in the queue of `name`.
+    pub(crate) fn awaited(&self, name: &LockName, ticket: u64) -> Awaited {
+        match Vec::from_iter(self.list_of(ticket).cloned()) {
+            list if list.is_empty() => Awaited::One(name.clone()),
+            list => Awaited::Any(list),
+        }
     }
 
     /// Adds a lease, which must have a higher fencing token than the lock's other leases.
@@ -256,6 +299,9 @@ impl Table {
         let wait = (waiter.session, name.clone());
         let is_duplicate = self.waits.insert(wait, waiter.ticket).is_some();
         assert!(!is_duplicate, "a session waits once for a lock");
+        if let Some(choice) = waiter.spec.choice {
+            self.lists.insert((waiter.ticket, choice), name.clone());
+        }
         self.change(name, |full| full.queue.insert(waiter));
     }
 
@@ -274,6 +320,9 @@ impl Table {
             .expect("the waiter is queued");
         let removed = self.waits.remove(&(waiter.session, name.clone()));
         assert!(removed.is_some(), "a waiter is in its session's index");
+        if let Some(choice) = waiter.spec.choice {
+            self.lists.remove(&(ticket, choice));
+        }
         waiter
     }
 

@@ -3,6 +3,9 @@
 //! Each waiter is identified by a *ticket*, which is the revision of the command that added the
 //! waiter. Tickets increase in the order of arrival, so the queue is sorted by ticket, and a binary
 //! search finds a waiter's position.
+//!
+//! A request for any of several locks has a waiter in the queue of each. These waiters differ only
+//! in [`LeaseSpec::choice`], and they are always added, changed and removed together.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -23,6 +26,8 @@ pub(crate) struct LeaseSpec {
     pub(crate) max_hold_ms: Option<u64>,
     /// The value to attach to the lease.
     pub(crate) value: Option<Arc<str>>,
+    /// For a request for any of several locks, the index of this lock in the request's list.
+    pub(crate) choice: Option<u8>,
 }
 
 /// A session's position in the queue of a lock. Multiple requests from the session can share one

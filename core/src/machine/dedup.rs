@@ -125,9 +125,9 @@ impl Machine {
         let ended = match &outcome {
             _ if planted::is(Plant::GrantOfEndedLease) => None,
             Outcome::Granted(grant) => locks
-                .iter()
+                .get(usize::from(grant.choice))
                 .map(|lock| (*lock, grant.fence))
-                .find(has_ended),
+                .filter(has_ended),
             Outcome::GrantedAll(all) => all
                 .leases
                 .iter()

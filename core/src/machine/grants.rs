@@ -229,6 +229,7 @@ impl Machine {
             None => (Ttl::NEVER, ClusterTime(0)),
         };
         self.usage.remove(session.token_id, lease.usage(lock));
+        self.checkpoints.deletions.remove(&lease.fence);
 
         let data = EventData::LeaseEnded {
             lock: lock.clone(),
@@ -366,31 +367,80 @@ impl Machine {
                 self.effects.ending.push_back((id, cause));
             } else if !admitted {
                 return;
-            } else if !is_first_grant && self.effects.grants_left == 0 {
-                let token_id = self.expect_token_id(id);
-                self.delay(
-                    lock,
-                    Delay::new(self.clock, DelayCause::ManyGrants, token_id),
-                );
-                return;
             } else {
-                // If the safety check fails, the waiter keeps its position in the queue, and is
-                // reconsidered when a lease ends.
-                if self.check_grant(lock, mode).is_err() {
+                // Leaving the queue of another lock counts like a grant.
+                let locks = self.locks.awaited(lock, ticket);
+                let work = locks.len() - usize::from(is_first_grant);
+                if work > 0 && self.effects.grants_left == 0 {
+                    let token_id = self.expect_token_id(id);
+                    self.delay(
+                        lock,
+                        Delay::new(self.clock, DelayCause::ManyGrants, token_id),
+                    );
                     return;
                 }
 
-                if !is_first_grant {
-                    self.effects.grants_left -= 1;
+                // If the safety check fails, the waiter keeps its position in the queue, and is
+                // reconsidered when a lease ends.
+                let choice = self.choose(&locks, lock, ticket);
+                if self.check_grant(&locks[usize::from(choice)], mode).is_err() {
+                    return;
                 }
-                is_first_grant = false;
 
-                let waiter = self.leave_queue(lock, ticket);
-                let waited_ms = self.clock.ms_since(waiter.since);
-                let grant =
-                    self.grant_after_wait(id, lock, waiter.spec, waited_ms, waiter.attachment);
-                self.store_wait_outcome(ticket, &Outcome::Granted(grant));
+                self.effects.grants_left = self.effects.grants_left.saturating_sub(work);
+                is_first_grant = false;
+                self.grant_to_waiter(&locks, choice, ticket);
             }
+        }
+    }
+
+    /// Returns the index of the first of `locks` that can be granted to the waiter `ticket`. The
+    /// lock `available` can, but one revision may have freed several locks.
+    fn choose(&self, locks: &[LockName], available: &LockName, ticket: u64) -> u8 {
+        let admits = |row: &Lock| {
+            let next = row.next_waiter().filter(|next| next.ticket == ticket);
+            next.is_some_and(|next| row.admits(next, self.bounds.holders_per_lock))
+        };
+        let can_grant = |lock| lock == available || self.locks.get(lock).is_some_and(admits);
+        let (_, choice) = (locks.iter().zip(0..))
+            .find(|(lock, _)| can_grant(lock))
+            .expect("the available lock is in the list");
+        choice
+    }
+
+    /// Grants one of `locks` to the request that waits for them, and removes it from all queues.
+    fn grant_to_waiter(&mut self, locks: &[LockName], choice: u8, ticket: u64) {
+        let lock = &locks[usize::from(choice)];
+        let waiter = self.leave_queues(locks, ticket);
+        let id = waiter.session;
+        for other in locks.iter().filter(|other| *other != lock) {
+            self.report_wait_end(other, id, ticket, waiter.since, None);
+        }
+        if choice > 0 {
+            self.redirect_session(id, &locks[0], lock);
+        }
+        if planted::is(Plant::StaysInOtherQueue)
+            && let Some(other) = locks.iter().find(|other| *other != lock)
+        {
+            let mut left_behind = waiter.clone();
+            left_behind.spec.choice = None;
+            self.insert_waiter(other, left_behind);
+        }
+
+        let waited_ms = self.clock.ms_since(waiter.since);
+        let grant = self.grant_after_wait(id, lock, waiter.spec, waited_ms, waiter.attachment);
+        self.store_wait_outcome(ticket, &Outcome::Granted(Grant { choice, ..grant }));
+    }
+
+    /// If a single-lease session was opened for a wait whose first lock is `first`, binds it to the
+    /// lock that it is about to be granted.
+    fn redirect_session(&mut self, id: SessionId, first: &LockName, granted: &LockName) {
+        let session = self.sessions.row_mut(id).expect("it is alive");
+        if session.was_opened_for_wait(first) {
+            let before = session.usage();
+            session.state = State::Waiting(granted.clone());
+            self.usage
+                .replace(session.token_id, before, session.usage());
         }
     }
 }
@@ -405,6 +455,7 @@ pub(super) fn grant_of(lease: &Lease, session: &Session) -> Grant {
         expires_at: session.expires_at,
         hold_until: lease.hold_until(),
         has_replaced: false,
+        choice: 0,
     }
 }
 
@@ -414,6 +465,7 @@ pub(crate) fn spec_of(mode: Mode, max_hold_ms: Option<u64>, value: &str) -> Leas
         mode,
         max_hold_ms: max_hold_ms.map(|ms| ms.clamp(1, HOLD_MS_MAX)),
         value: value_of(value),
+        choice: None,
     }
 }
 

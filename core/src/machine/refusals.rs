@@ -133,6 +133,42 @@ impl Machine {
         Ok(Admission::Enqueue)
     }
 
+    /// Like [`Self::check_lease`], for a request for any one of `locks`. Also returns the index of
+    /// the lock to grant, or 0 if the request is queued.
+    pub(crate) fn check_any(
+        &self,
+        locks: &[LockName],
+        mode: Mode,
+        wait_ms: u64,
+    ) -> Result<(Admission, u8), Refusal> {
+        if let [lock] = locks {
+            return Ok((self.check_lease(lock, mode, wait_ms)?, 0));
+        }
+
+        let is_available = |lock| {
+            let row = self.locks.get(lock);
+            row.is_none_or(|row| row.is_grantable(mode, self.bounds.holders_per_lock))
+        };
+        if let Some((lock, choice)) = locks.iter().zip(0..).find(|(lock, _)| is_available(lock)) {
+            return Ok((self.check_lease(lock, mode, wait_ms)?, choice));
+        }
+        if wait_ms == 0 {
+            return Err(self.unavailable_refusal(locks));
+        }
+        for lock in locks {
+            self.check_lease(lock, mode, wait_ms)?;
+        }
+        Ok((Admission::Enqueue, 0))
+    }
+
+    /// Like [`Self::held_refusal`], for the one of `locks` that can become available first: the
+    /// first lock without a delay, or else the lock whose delay ends first.
+    pub(super) fn unavailable_refusal(&self, locks: &[LockName]) -> Refusal {
+        let delay_end = |lock: &&LockName| self.delay_of(lock).map(|(until, _)| until);
+        let lock = locks.iter().min_by_key(delay_end);
+        self.held_refusal(lock.expect("a request has a lock"))
+    }
+
     /// Returns the rejection for a request that cannot be granted immediately and does not wait.
     pub(crate) fn held_refusal(&self, lock: &LockName) -> Refusal {
         let row = self.locks.get(lock);

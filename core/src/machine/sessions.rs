@@ -171,14 +171,14 @@ impl Machine {
             self.end_lease_of_ended(id, &lock);
         }
 
-        let waits: Vec<_> = self
-            .locks
-            .waits_of(id)
-            .take(self.effects.cleanup_budget)
-            .map(|(lock, ticket)| (lock.clone(), ticket))
-            .collect();
-        self.effects.cleanup_budget -= waits.len();
-        for (lock, ticket) in waits {
+        // One wait can have waiters in several queues, which uses up more of the budget.
+        let next_wait = |machine: &Self| {
+            let (lock, ticket) = machine.locks.waits_of(id).next()?;
+            Some((lock.clone(), ticket))
+        };
+        while let Some((lock, ticket)) = next_wait(self)
+            && self.effects.try_spend_cleanup_budget()
+        {
             self.end_wait_of_ended(&lock, ticket);
         }
 

@@ -19,7 +19,7 @@ impl Machine {
         self.token_id_of(id).expect("the session has a row")
     }
 
-    /// Recomputes the usage of every access token from the session, lock and ring tables.
+    /// Recomputes the usage of every access token from the other tables.
     pub(crate) fn derive_usage(&self) -> Table {
         let mut usage = Table::default();
         for (_, session) in self.sessions.rows.iter() {
@@ -30,7 +30,11 @@ impl Machine {
                 usage.add(self.expect_token_id(lease.session), lease.usage(name));
             }
             for waiter in lock.waiters() {
-                let calls = Usage::waiting_calls(self.dedup.count_waiting(waiter.ticket));
+                // The calls of a wait for several locks are charged only once.
+                let calls = match waiter.spec.choice {
+                    None | Some(0) => Usage::waiting_calls(self.dedup.count_waiting(waiter.ticket)),
+                    Some(_) => Usage::default(),
+                };
                 usage.add(
                     self.expect_token_id(waiter.session),
                     waiter.usage(name) + calls,
@@ -39,6 +43,9 @@ impl Machine {
             if let Some(delay) = lock.delay() {
                 usage.add(delay.token_id, Usage::delay(name));
             }
+        }
+        for (name, checkpoint) in self.checkpoints.rows.iter() {
+            usage.add(checkpoint.token_id, checkpoint.usage(name));
         }
         for (token_id, used) in self.rings.rows.values().flat_map(|ring| ring.usage()) {
             usage.add(token_id, used);

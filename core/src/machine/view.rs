@@ -33,13 +33,9 @@ impl Machine {
     /// Returns the locks in use whose names start with `prefix`, ordered by name. If `after` is
     /// set, the listing starts after that name.
     pub fn locks(&self, prefix: &str, after: Option<&LockName>) -> impl Iterator<Item = LockView> {
-        let from = match after.map(LockName::as_str) {
-            Some(after) if after >= prefix => Bound::Excluded(after),
-            Some(_) | None => Bound::Included(prefix),
-        };
         self.locks
             .rows
-            .from(from)
+            .from(start_of_listing(prefix, after))
             .take_while(move |(name, _)| name.as_str().starts_with(prefix))
             .map(|(name, row)| self.lock_view(name, row))
     }
@@ -319,5 +315,13 @@ impl Machine {
             waits: Vec::new(),
             waits_total: row.waits,
         }
+    }
+}
+
+/// Returns where a listing of the names with `prefix` starts, if it continues after `after`.
+pub(super) fn start_of_listing<'a>(prefix: &'a str, after: Option<&'a LockName>) -> Bound<&'a str> {
+    match after.map(LockName::as_str) {
+        Some(after) if after >= prefix => Bound::Excluded(after),
+        Some(_) | None => Bound::Included(prefix),
     }
 }

@@ -1,5 +1,10 @@
 //! Manages the queues of locks: adds waiters, lets multiple requests share a waiter, reattaches a
 //! caller after a lost connection, and removes waiters.
+//!
+//! A request for any of several locks has a waiter in each of their queues. The functions that take
+//! a lock and a ticket accept any of these locks, and act on all waiters of the request.
+
+use core::mem::take;
 
 use super::Machine;
 use crate::deadlines::DeadlineKind;
@@ -9,7 +14,7 @@ use crate::lock::{LeaseSpec, Waiter};
 use crate::name::{LockName, RequestId, SessionId};
 use crate::outcome::{Limit, Outcome, QueuedRequest, Refusal, SessionEndCause, check_limit};
 use crate::session::State;
-use crate::time::Deadline;
+use crate::time::{ClusterTime, Deadline};
 use crate::usage::Usage;
 
 impl Machine {
@@ -19,23 +24,30 @@ impl Machine {
         self.clock.plus_ms(wait_ms.min(WAIT_MS_MAX))
     }
 
-    /// Appends a waiter to a lock's queue. The current revision becomes the waiter's ticket.
+    /// Appends a waiter to the queue of each lock. The current revision becomes their ticket.
     pub(crate) fn enqueue(
         &mut self,
         id: SessionId,
-        lock: &LockName,
-        spec: LeaseSpec,
+        locks: &[LockName],
+        spec: &LeaseSpec,
         until: Deadline,
     ) -> QueuedRequest {
-        let waiter = Waiter {
-            session: id,
-            ticket: self.revision,
-            attachment: self.revision,
-            since: self.clock,
-            until,
-            spec,
-        };
-        self.insert_waiter(lock, waiter)
+        let mut first = None;
+        for (lock, choice) in locks.iter().zip(0..) {
+            let waiter = Waiter {
+                session: id,
+                ticket: self.revision,
+                attachment: self.revision,
+                since: self.clock,
+                until,
+                spec: LeaseSpec {
+                    choice: (locks.len() > 1).then_some(choice),
+                    ..spec.clone()
+                },
+            };
+            first.get_or_insert(self.insert_waiter(lock, waiter));
+        }
+        first.expect("a request has a lock")
     }
 
     /// Adds a waiter to a lock's queue, at the position that its ticket determines.
@@ -75,8 +87,9 @@ impl Machine {
         ticket: u64,
         wait_ms: u64,
     ) -> Result<Outcome, Refusal> {
+        let locks = self.locks.awaited(lock, ticket);
         if wait_ms == 0 {
-            return Err(self.held_refusal(lock));
+            return Err(self.unavailable_refusal(&locks));
         }
         let calls = self.dedup.count_waiting(ticket);
         check_limit(calls < CALLS_PER_WAIT_MAX, Limit::CallsPerWait)?;
@@ -84,7 +97,7 @@ impl Machine {
         let until = self.wait_deadline(wait_ms);
         self.check_usage(self.expect_token_id(wait.session), Usage::waiting_calls(1))?;
 
-        if until > wait.until {
+        for lock in locks.iter().filter(|_| until > wait.until) {
             let kind = DeadlineKind::Wait(ticket, lock.clone());
             self.deadlines.replace(Some(wait.until), Some(until), kind);
             let waiter = self
@@ -106,11 +119,13 @@ impl Machine {
     /// Attaches the caller of the current command to a waiter. Earlier callers can then no longer
     /// remove the waiter by disconnecting.
     pub(super) fn attach(&mut self, lock: &LockName, ticket: u64) -> QueuedRequest {
-        let waiter = self
-            .locks
-            .waiter_mut(lock, ticket)
-            .expect("the waiter is queued");
-        waiter.attachment = self.revision;
+        for lock in self.locks.awaited(lock, ticket).iter() {
+            let waiter = self
+                .locks
+                .waiter_mut(lock, ticket)
+                .expect("the waiter is queued");
+            waiter.attachment = self.revision;
+        }
         self.queued(lock, ticket)
     }
 
@@ -143,8 +158,10 @@ impl Machine {
         }
     }
 
-    /// Removes a waiter, and rejects its requests with [`Refusal::WaitTimeout`].
+    /// Removes a waiter, and rejects its requests with [`Refusal::WaitTimeout`] for their first
+    /// lock.
     pub(super) fn time_out(&mut self, lock: &LockName, ticket: u64) {
+        let lock = &self.locks.awaited(lock, ticket)[0];
         let refusal = Refusal::WaitTimeout {
             holders: self.holders_for_refusal(lock),
             lock: lock.clone(),
@@ -160,7 +177,12 @@ impl Machine {
     /// abandoned the waiter. A retry then joins the queue again, unless it is for a session of
     /// [`crate::Acquirer::Opening`] that has ended.
     pub(crate) fn end_wait(&mut self, lock: &LockName, ticket: u64, refusal: Option<Refusal>) {
-        let Waiter { session, since, .. } = self.leave_queue(lock, ticket);
+        let locks = self.locks.awaited(lock, ticket);
+        let Waiter { session, since, .. } = self.leave_queues(&locks, ticket);
+        // The callers have accounted for one waiter.
+        let budget = &mut self.effects.cleanup_budget;
+        *budget = budget.saturating_sub(locks.len() - 1);
+
         let row = self
             .sessions
             .row(session)
@@ -170,7 +192,7 @@ impl Machine {
             && (&row.state, row.leases, row.waits) == (&State::Open, 0, 0)
             && row.expires_at > self.clock;
         let cause = SessionEndCause::Closed;
-        if row.was_opened_for_wait(lock) || is_unused_opening {
+        if row.was_opened_for_wait(&locks[0]) || is_unused_opening {
             self.effects.ending.push_back((session, cause));
         }
 
@@ -183,6 +205,21 @@ impl Machine {
             }
         }
 
+        for lock in locks.iter() {
+            self.report_wait_end(lock, session, ticket, since, refusal.clone());
+        }
+    }
+
+    /// Emits the event for a waiter that has left a queue without a grant, and lets the waiters
+    /// behind it move up.
+    pub(super) fn report_wait_end(
+        &mut self,
+        lock: &LockName,
+        session: SessionId,
+        ticket: u64,
+        since: ClusterTime,
+        refusal: Option<Refusal>,
+    ) {
         self.effects.freed.push_back(lock.clone());
         self.emit(EventData::WaitEnded {
             lock: lock.clone(),
@@ -193,18 +230,23 @@ impl Machine {
         });
     }
 
-    /// Removes a waiter from a lock's queue.
-    pub(super) fn leave_queue(&mut self, lock: &LockName, ticket: u64) -> Waiter {
-        let waiter = self.locks.dequeue(lock, ticket);
-        self.deadlines
-            .remove(waiter.until, DeadlineKind::Wait(ticket, lock.clone()));
-        let token_id = self
-            .sessions
-            .adjust_wait_count(waiter.session, -1)
-            .expect("every waiter has a session")
-            .token_id;
-        let calls = Usage::waiting_calls(self.dedup.count_waiting(ticket));
-        self.usage.remove(token_id, waiter.usage(lock) + calls);
-        waiter
+    /// Removes all waiters of a request from the queues of its `locks`, and returns one of them.
+    pub(super) fn leave_queues(&mut self, locks: &[LockName], ticket: u64) -> Waiter {
+        let mut calls = Usage::waiting_calls(self.dedup.count_waiting(ticket));
+        let mut last = None;
+        for lock in locks {
+            let waiter = last.insert(self.locks.dequeue(lock, ticket));
+            self.deadlines
+                .remove(waiter.until, DeadlineKind::Wait(ticket, lock.clone()));
+            let token_id = self
+                .sessions
+                .adjust_wait_count(waiter.session, -1)
+                .expect("every waiter has a session")
+                .token_id;
+            // The calls are charged only once.
+            self.usage
+                .remove(token_id, waiter.usage(lock) + take(&mut calls));
+        }
+        last.expect("a request has a lock")
     }
 }

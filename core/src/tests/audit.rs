@@ -1,10 +1,10 @@
 //! Tests of the audit. Each test corrupts the state and checks that the audit reports the
-//! inconsistency. `I1` to `I15` are the invariants in `core/README.md`.
+//! inconsistency. `I1` to `I17` are the invariants in `core/README.md`.
 
 use std::boxed::Box;
 use std::string::String;
 
-use super::{acquire, acquire_one_lease, bytes, entry, lock, open, session};
+use super::{acquire, acquire_any, acquire_one_lease, bytes, entry, lock, open, save, session};
 use crate::deadlines::DeadlineKind;
 use crate::lock::{FullLock, Lease, Lock};
 use crate::session::State;
@@ -164,6 +164,7 @@ fn rich() -> Machine {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         })
     };
 
@@ -319,4 +320,56 @@ fn wrong_reclaimable_sessions_are_found() {
         ("I15", Box::new(mark(1))),
         ("an index of the sessions is wrong", Box::new(mark(3))),
     ]);
+}
+
+#[test]
+fn audit_finds_inconsistent_checkpoints() {
+    let changed = |change: fn(&mut Checkpoint)| {
+        Box::new(move |m: &mut Machine| {
+            m.apply(
+                1,
+                &entry(200, [Op::SaveCheckpoint(save(m, "one", Some("1")))]),
+            );
+            let mut checkpoint = m.checkpoint(&lock("one")).unwrap().clone();
+            change(&mut checkpoint);
+            m.checkpoints.rows.insert(lock("one"), checkpoint);
+        })
+    };
+    check_each([
+        (
+            "I16: a checkpoint's fence was never",
+            changed(|it| it.fence = Fence::claimed(9)),
+        ),
+        (
+            "I16: a checkpoint was written in the future",
+            changed(|it| it.version += 1),
+        ),
+        (
+            "I16: a checkpoint was not written by",
+            changed(|it| it.fence = Fence::claimed(1)),
+        ),
+        (
+            "I16: a deletion has outlived its lease",
+            Box::new(|m| {
+                m.checkpoints.deletions.insert(Fence::claimed(9), 1);
+            }),
+        ),
+    ]);
+}
+
+#[test]
+fn audit_finds_waiters_of_a_list_that_differ() {
+    let found = found(|m| {
+        let id = session(4);
+        m.apply(
+            1,
+            &entry(
+                100,
+                [open(id, 10_000), acquire_any(id, &["one", "db"], 600)],
+            ),
+        );
+        let ticket = m.locks.wait_of(id, &lock("db")).unwrap().1.ticket;
+        m.locks.waiter_mut(&lock("db"), ticket).unwrap().attachment += 1;
+    });
+    assert!(found.contains("I17"), "{found}");
 }

@@ -4,7 +4,9 @@ use std::string::String;
 use std::time::Instant;
 use std::vec::Vec;
 
-use super::{acquire, acquire_one_lease, apply_one, bytes, entry, lock, open, release, session};
+use super::{
+    acquire, acquire_any, acquire_one_lease, apply_one, bytes, entry, lock, open, release, session,
+};
 use crate::*;
 
 #[test]
@@ -94,6 +96,48 @@ fn closing_a_large_session_is_spread_over_several_entries() {
     assert_eq!(machine.counts().sessions, 1);
 }
 
+/// Returns a machine in which session 1 holds as many locks as fit into a list, and many other
+/// sessions wait for any of them.
+fn waiting_for_long_lists(ttl_ms: u64, wait_ms: u64) -> Machine {
+    let names = (0..limits::LOCKS_PER_ACQUIRE_MAX).map(|nth| std::format!("shard/{nth}"));
+    let names: Vec<String> = names.collect();
+    let mut machine = Machine::new();
+    machine.apply(1, &entry(0, [open(session(1), 60_000)]));
+    machine.apply(
+        1,
+        &entry(0, names.iter().map(|it| acquire(session(1), it, 0))),
+    );
+    for number in 0..4 * limits::ENDED_PER_ENTRY_MAX / names.len() {
+        let id = session(2 + number as u128);
+        machine.apply(
+            1,
+            &entry(0, [open(id, ttl_ms), acquire_any(id, &names, wait_ms)]),
+        );
+    }
+    machine
+}
+
+#[test]
+fn leaving_the_queues_of_long_lists_is_spread_over_several_entries() {
+    let ends = [
+        (60_000, 1_000, None),
+        (1_000, 50_000, None),
+        (60_000, 50_000, Some(Op::Close(Close::done(session(1))))),
+    ];
+    for (ttl_ms, wait_ms, op) in ends {
+        let mut machine = waiting_for_long_lists(ttl_ms, wait_ms);
+        let applied = machine.apply(1, &entry(1_000, op));
+        assert!(applied.events.len() <= 3 * limits::ENDED_PER_ENTRY_MAX);
+        assert!(settle(&mut machine) > 0);
+        assert_eq!(
+            machine
+                .lock(&lock("shard/0"))
+                .map_or(0, |it| it.queue_total),
+            0
+        );
+    }
+}
+
 #[test]
 fn sessions_that_expire_together_end_in_several_entries() {
     let count = 2 * limits::ENDED_PER_ENTRY_MAX as u128;
@@ -147,6 +191,7 @@ fn commands_for_a_lock_with_many_holders_are_fast_while_sessions_expire() {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         })
     };
     let holders = limits::HOLDERS_PER_LOCK_MAX as u128;
@@ -185,6 +230,7 @@ fn refusals_stay_small_however_many_holders_there_are() {
             }),
             reclaim: false,
             arrived: None,
+            any: None,
         });
         machine.apply(1, &entry(0, [shared]));
     }

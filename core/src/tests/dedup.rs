@@ -343,6 +343,7 @@ fn repeated_acquire_does_not_lose_its_lease_with_the_first_call() {
         // The revision of the first call.
         attachment: 3,
         keeps_lease: false,
+        any: None,
     });
     // The first request was granted fencing token 2. If it is abandoned before the second request,
     // the second request is granted a new lease.

@@ -62,6 +62,7 @@ fn acquire(id: SessionId, name: &str, wait_ms: u64) -> Op {
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     })
 }
 
@@ -75,7 +76,34 @@ fn acquire_one_lease(id: SessionId, name: &str, wait_ms: u64) -> Op {
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     })
+}
+
+fn acquire_any(id: SessionId, names: &[impl AsRef<str>], wait_ms: u64) -> Op {
+    let Op::Acquire(first) = acquire(id, names[0].as_ref(), wait_ms) else {
+        unreachable!()
+    };
+    let locks = names.iter().map(|name| lock(name.as_ref())).collect();
+    Op::Acquire(Acquire {
+        any: Some(AnyOf::parse(locks).unwrap()),
+        ..first
+    })
+}
+
+/// Writes a checkpoint as the current holder of the lock, with the current version.
+fn save(machine: &Machine, name: &str, text: Option<&str>) -> SaveCheckpoint {
+    let lock = lock(name);
+    let holder = machine.lock(&lock).unwrap().holders.remove(0);
+    SaveCheckpoint {
+        session: holder.session,
+        fence: holder.fence,
+        write: CheckpointWrite {
+            version: machine.checkpoint_for(&lock, holder.fence).1,
+            text: text.map(|text| CheckpointText::parse(text).unwrap()),
+        },
+        lock,
+    }
 }
 
 fn release(id: SessionId, name: &str, fence: u64) -> Op {
@@ -84,6 +112,7 @@ fn release(id: SessionId, name: &str, fence: u64) -> Op {
         lock: lock(name),
         fence: Fence::claimed(fence),
         once_per_ms: 0,
+        checkpoint: None,
     })
 }
 

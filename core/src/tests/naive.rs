@@ -5,7 +5,9 @@
 //! with it. The state is a few lists without indexes, pages or digests, and every lookup is a
 //! linear search. If the model and the state machine disagree, one of the two has a bug.
 
+mod any;
 mod calls;
+mod checkpoints;
 mod delays;
 mod due;
 mod endings;
@@ -99,6 +101,9 @@ struct Wait {
     since: ClusterTime,
     until: Deadline,
     lock: LockName,
+    /// The other locks that the request accepts, in order of preference. The wait is in the queues
+    /// of these locks too.
+    others: Vec<LockName>,
     mode: Mode,
     max_hold_ms: Option<u64>,
     value: String,
@@ -119,6 +124,8 @@ pub(super) struct Naive {
     /// In the order of arrival.
     waits: Vec<Wait>,
     delays: Vec<delays::Delay>,
+    /// Every write and deletion of a checkpoint so far.
+    writes: Vec<checkpoints::Write>,
     /// The term, the cluster time and the clocks of the last entry that had clocks.
     reading: Option<(u64, ClusterTime, MajorityClock)>,
     ended: Vec<(SessionId, SessionEndCause)>,
@@ -152,6 +159,7 @@ impl Naive {
             leases: vec![],
             waits: vec![],
             delays: vec![],
+            writes: vec![],
             reading: None,
             ended: vec![],
             done: vec![],
@@ -259,7 +267,8 @@ impl Naive {
 
     /// The waits for a lock, in the order of arrival.
     fn queue(&self, lock: &LockName) -> Vec<&Wait> {
-        self.waits.iter().filter(|w| w.lock == *lock).collect()
+        let is_queued = |w: &&Wait| w.locks().contains(lock);
+        self.waits.iter().filter(is_queued).collect()
     }
 
     fn position(&self, wait: &Wait) -> u32 {
@@ -283,7 +292,7 @@ impl Naive {
     /// The names of all locks that are held, waited for or delayed.
     fn in_use(&self) -> Vec<LockName> {
         let mut names: Vec<_> = self.leases.iter().map(|l| l.lock.clone()).collect();
-        names.extend(self.waits.iter().map(|w| w.lock.clone()));
+        names.extend(self.waits.iter().flat_map(Wait::locks));
         names.extend(self.delays.iter().map(|delay| delay.lock.clone()));
         names.sort();
         names.dedup();
@@ -369,7 +378,8 @@ impl Naive {
 
     fn uses(&self, id: SessionId) -> usize {
         let leases = self.leases.iter().filter(|l| l.session == id).count();
-        leases + self.waits.iter().filter(|w| w.session == id).count()
+        let waits = self.waits.iter().filter(|w| w.session == id);
+        leases + waits.flat_map(Wait::locks).count()
     }
 
     fn emit(&mut self, data: EventData) {

@@ -32,6 +32,7 @@ fn runs(name: fn(u64) -> String, once_per_ms: u64) -> Vec<u64> {
                     lock: lock(&name(hour)),
                     fence: grant.fence,
                     once_per_ms,
+                    checkpoint: None,
                 };
                 machine.apply(1, &entry(at, [Op::Release(complete)]));
             }

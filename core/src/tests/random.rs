@@ -81,6 +81,17 @@ fn agrees_with_the_naive_model() {
                 let revoked: Vec<_> = machine.revoked_leases(*id).collect();
                 assert_eq!(revoked, naive.revoked(*id), "{}", context());
             }
+            for name in ["a", "b", "b/1", "c"].map(super::lock) {
+                let holder = machine.lock(&name).and_then(|view| view.highest_fence);
+                let fence = holder.unwrap_or(Fence::claimed(0));
+                let expected = naive.checkpoint(&name, fence.number());
+                assert_eq!(
+                    machine.checkpoint_for(&name, fence),
+                    expected,
+                    "{}",
+                    context()
+                );
+            }
             log.learn(&entry, &applied);
         }
     }
@@ -107,6 +118,8 @@ fn naive_model_finds_planted_bugs() {
         Plant::ReclaimIgnoresOwner,
         Plant::NoFenceFloor,
         Plant::LateReclaim,
+        Plant::UnfencedCheckpoint,
+        Plant::StaysInOtherQueue,
     ] {
         planted::ON_THREAD.set(Some(plant));
         assert!((1..=SEEDS).any(finds), "{plant:?}");
@@ -203,6 +216,15 @@ fn random_logs_reach_every_outcome() {
         "reclaimed",
         "revoked",
         "overtaken",
+        "granted another",
+        "replayed granted another",
+        "wait_conflict",
+        "period_on_permits",
+        "checkpoint saved",
+        "replayed checkpoint saved",
+        "checkpoint deleted",
+        "version_stale",
+        "not_exclusive",
         "replayed superseded",
         "replayed keys changed",
         "replayed lease_ended",

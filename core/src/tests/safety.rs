@@ -25,6 +25,7 @@ fn acquire_in(mode: Mode, number: u128, wait_ms: u64) -> Op {
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     })
 }
 

@@ -22,12 +22,16 @@
 //! all S LOCK LOCK:shared LOCK:2/5 [hold=]            (several locks)
 //! abandon S LOCK at=ATTACHMENT [keeps=lease]
 //! release S LOCK fence= [period=] · value S LOCK fence= value=
+//! save S LOCK fence= version= [text=]                (a checkpoint; also options of a release)
+//! delete LOCK [version=] · checkpoint LOCK           (an operator deletes or reads a checkpoint)
 //! revoke LOCK reason= deadline= [fence=] · break LOCK reason= [fence=] · end S reason=
 //! keys S LOCK… [ttl= reason= seen=free holder=same message=]     (keys; see `scripts/ops.rs`)
 //! ring VERB RING … · see RING …                      (rings; see `scripts/ring.rs`)
 //! look LOCK · revoked S                              (change nothing; show the view of a lock, and
 //!                                                     the revoked leases of a session)
 //! ```
+//! With more than one LOCK, an acquire or an abandon is for any of these locks.
+//!
 //! In the results, `s1#3` is a holder and its fencing token, and `at` is the attachment of a queued
 //! caller. `lost` means that a lease ended, `unqueued` that a waiter left the queue without a
 //! grant, and `asked` that a holder was asked to release a revoked lease. The prefix `replayed`
@@ -213,6 +217,17 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
         let view = machine.lock(&LockName::parse(words.plain[1]).unwrap());
         return view.map_or("free".to_string(), |view| text::view(&view));
     }
+    if words.plain[0] == "checkpoint" {
+        let checkpoint = machine.checkpoint(&LockName::parse(words.plain[1]).unwrap());
+        return checkpoint.map_or("none".to_string(), |it| {
+            format!(
+                "{:?} version={} fence={}",
+                it.text.as_str(),
+                it.version,
+                it.fence
+            )
+        });
+    }
     if words.plain[0] == "revoked" {
         let revoked = machine.revoked_leases(words.session(1));
         let rows = revoked.map(|lease| text::revoked(&lease));
@@ -265,6 +280,8 @@ fn step(machine: &mut Machine, line: &str, place: &str) -> String {
             // No event is emitted if the session already holds the lease.
             (false, 0, Outcome::Granted(_)) => "again ",
             (false, 1, _) | (false, _, Outcome::GrantedAll(_)) => "",
+            // A wait for several locks has an event for each.
+            (false, 2.., Outcome::Abandoned(_)) => "",
             (false, 0, outcome) if !text::needs_event(outcome) => "",
             other => panic!("{place}: {repeated} events repeat the outcome: {other:?}"),
         };

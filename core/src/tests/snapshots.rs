@@ -68,6 +68,7 @@ fn other_kinds(number: u128) -> Vec<Op> {
             value: "v".into(),
             reclaim: false,
             arrived: None,
+            any: None,
         })
     };
     let permits = |count| Mode::Permits {
@@ -102,6 +103,7 @@ fn other_kinds(number: u128) -> Vec<Op> {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         }),
         Op::Break(Break {
             lock: name("delayed"),

@@ -5,7 +5,9 @@ use std::string::String;
 use std::vec::Vec;
 use std::{format, vec};
 
-use super::{acquire, acquire_one_lease, entry, lock, new_session, open, session};
+use super::{
+    acquire, acquire_any, acquire_one_lease, entry, lock, new_session, open, release, save, session,
+};
 use crate::*;
 
 /// Applies operations with these quotas. Returns the limit that each operation reached, if any.
@@ -216,6 +218,7 @@ fn lock_that_is_delayed_for_a_period_still_counts_for_its_token() {
         lock: lock("job"),
         fence: Fence::claimed(1),
         once_per_ms: 60_000,
+        checkpoint: None,
     });
     let ops = [open_with("t", session(1)), acquire(session(1), "job", 0)];
     machine.apply(1, &entry(0, ops.into_iter().chain([release])));
@@ -366,4 +369,92 @@ fn quotas_count_the_net_change_of_a_reclaim() {
     let larger = vec![reclaim(6, "busy", "x"), reclaim(7, "own", "x")];
     let refused = Some(Limit::TokenStoredBytes(quotas.bytes));
     assert_eq!(limits(&mut machine, quotas, larger), [refused, refused]);
+}
+
+#[test]
+fn each_queue_of_a_list_counts_in_the_quotas() {
+    let mut machine = Machine::new();
+    let [holder, waiter] = [session(1), session(2)];
+    machine.apply(
+        1,
+        &entry(0, [open_with("another", holder), open(waiter, 10_000)]),
+    );
+    machine.apply(
+        1,
+        &entry(0, ["a", "b", "c"].map(|name| acquire(holder, name, 0))),
+    );
+    let quotas = Usage {
+        leases: 2,
+        ..Usage::UNLIMITED
+    };
+    let ops = vec![
+        acquire_any(waiter, &["a", "b", "c"], 5_000),
+        acquire_any(waiter, &["a", "b"], 5_000),
+        release(holder, "b", 2),
+        // A request that does not wait needs room for only one lease.
+        acquire_any(waiter, &["c", "d", "e"], 5_000),
+    ];
+    let leases = Some(Limit::TokenLeases(2));
+    assert_eq!(
+        limits(&mut machine, quotas, ops),
+        [leases, None, None, None]
+    );
+}
+
+#[test]
+fn full_token_can_overwrite_and_delete_a_checkpoint_but_not_grow_it() {
+    let mut machine = Machine::new();
+    let one = session(1);
+    machine.apply(1, &entry(0, [open(one, 10_000), acquire(one, "a", 0)]));
+    let without = full(&machine);
+    let write = |machine: &mut Machine, quotas, text| {
+        let op = Op::SaveCheckpoint(save(machine, "a", text));
+        limits(machine, quotas, vec![op])[0].is_none()
+    };
+    assert!(!write(&mut machine, without, Some("")));
+    assert!(write(&mut machine, Usage::UNLIMITED, Some("100")));
+
+    // The token is now over its quota.
+    let long = "x".repeat(1_000);
+    assert!(write(&mut machine, without, Some("101")));
+    assert!(!write(&mut machine, without, Some(&long)));
+    let growing = Op::Release(Release {
+        session: one,
+        lock: lock("a"),
+        fence: Fence::claimed(1),
+        once_per_ms: 0,
+        checkpoint: Some(save(&machine, "a", Some(&long)).write),
+    });
+    assert!(limits(&mut machine, without, vec![growing])[0].is_some());
+    assert!(machine.lease(one, &lock("a")).is_some());
+    assert_eq!(machine.checkpoint(&lock("a")).unwrap().text.as_str(), "101");
+
+    assert!(write(&mut machine, without, None));
+    assert_eq!(full(&machine), without);
+}
+
+#[test]
+fn checkpoint_is_charged_to_its_last_writer_that_has_room() {
+    let mut machine = Machine::new();
+    let [first, second] = [session(1), session(2)];
+    let ops = [
+        open_with("first", first),
+        open(second, 10_000),
+        acquire(first, "a", 0),
+    ];
+    machine.apply(1, &entry(0, ops));
+    let ops = [
+        Op::SaveCheckpoint(save(&machine, "a", Some("1"))),
+        Op::Close(Close::done(first)),
+        acquire(second, "a", 0),
+    ];
+    machine.apply(1, &entry(0, ops));
+    let charged = |machine: &Machine| machine.usage(TokenId::named("first")).bytes;
+    assert!(charged(&machine) > 0);
+
+    for (quotas, stays) in [(full(&machine), true), (Usage::UNLIMITED, false)] {
+        let op = Op::SaveCheckpoint(save(&machine, "a", Some("2")));
+        assert_eq!(limits(&mut machine, quotas, vec![op]), [None]);
+        assert_eq!(charged(&machine) > 0, stays);
+    }
 }

@@ -441,7 +441,8 @@ fn check_ended_sessions(calls: &[Call], findings: &mut Findings) {
             .into_iter()
             .flat_map(|list| rows(call, list))
             .filter_map(|row| row["session"].as_str());
-        let needs_session = ["renew", "acquire", "acquire-all", "release"].contains(&&*call.f);
+        let needs_session =
+            call.f.starts_with("acquire") || ["renew", "release", "save"].contains(&&*call.f);
         let used = (needs_session && !call.is_replayed()).then(|| call.session());
         for session in listed.chain(used) {
             if let Some(end) = gone.get(session).filter(|end| call.start >= end.stop) {

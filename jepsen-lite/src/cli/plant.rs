@@ -40,7 +40,7 @@ pub(super) struct Args {
 ///
 /// Each line lists the bug's name, the workloads, the faults, the duration of the run in seconds,
 /// and the expected rules. The run must violate at least one of those rules.
-const BUGS: [&str; 22] = [
+const BUGS: [&str; 24] = [
     "no-fence-check lock none 10 linearizability",
     "no-owner-check lock none 10 linearizability",
     "operator-ignores-fence reclaim none 10 takeover",
@@ -50,6 +50,8 @@ const BUGS: [&str; 22] = [
     "grant-to-expired queue stutter 60 mutual-exclusion",
     "holders-totals-ignored modes kill,partition 40 mutual-exclusion",
     "index-from-holder-count modes none 15 mutual-exclusion",
+    "unfenced-checkpoint pool none 15 no-lost-increments",
+    "stays-in-other-queue pool none 15 one-of-list",
     "admits-everyone lock none 10 no-panics-or-errors",
     "corrupt-suffix-cut lock corrupt 40 fail-stop",
     "ack-before-sync lock disk 25 linearizability",

@@ -358,7 +358,7 @@ pub(crate) fn select_fields(rows: &Value, fields: &[&str]) -> Vec<Value> {
 /// of the responding node, which may lag behind the cluster.
 const fn is_decided(code: ErrorCode) -> bool {
     use ErrorCode::{Delayed, Held, ModeConflict, Revoked, Superseded};
-    use ErrorCode::{FenceStale, SessionGone, StaleRequest, WaitTimeout};
+    use ErrorCode::{FenceStale, SessionGone, StaleRequest, VersionStale, WaitTimeout};
     matches!(
         code,
         Held | ModeConflict
@@ -366,6 +366,7 @@ const fn is_decided(code: ErrorCode) -> bool {
             | WaitTimeout
             | SessionGone
             | FenceStale
+            | VersionStale
             | StaleRequest
             | Superseded
             | Revoked

@@ -7,12 +7,13 @@ use crate::history::{Call, CallStatus, History, STOP};
 use crate::nemesis::Fault;
 
 /// The error codes that a healthy cluster returns in normal operation.
-const REFUSALS: [&str; 9] = [
+const REFUSALS: [&str; 10] = [
     "held",
     "delayed",
     "wait_timeout",
     "mode_conflict",
     "fence_stale",
+    "version_stale",
     "session_gone",
     "lease_ended",
     "stale_request",
@@ -20,13 +21,15 @@ const REFUSALS: [&str; 9] = [
 ];
 
 /// The functions that require the cluster to commit a write.
-const WRITES: [&str; 9] = [
+const WRITES: [&str; 11] = [
     "open",
     "renew",
     "renew-both",
     "close",
     "acquire",
     "acquire-all",
+    "acquire-any",
+    "save",
     "release",
     "join",
     "drain",

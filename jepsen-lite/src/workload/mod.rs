@@ -7,6 +7,7 @@ mod cache;
 mod lease;
 mod lock;
 mod modes;
+mod pool;
 mod queue;
 mod quiet;
 mod reclaim;
@@ -44,6 +45,8 @@ pub(crate) enum Workload {
     Reclaim,
     /// Use shared locks and semaphores, and acquire multiple locks atomically
     Modes,
+    /// Take any free lock of a list, and increment a counter in its checkpoint
+    Pool,
     /// Acquire and release locks while watching their events
     Watch,
     /// Join and leave a hash ring
@@ -67,6 +70,7 @@ impl Workload {
             Self::Retry => retry::run(client).await,
             Self::Reclaim => reclaim::run(client).await,
             Self::Modes => modes::run(client).await,
+            Self::Pool => pool::run(client).await,
             Self::Watch => watch::run(client).await,
             Self::Ring => ring::run(client).await,
             Self::Cache => cache::run(client).await,
@@ -81,6 +85,7 @@ impl Workload {
             Self::FencedSet => &[sets::FENCED],
             Self::UnfencedSet => &[sets::UNFENCED],
             Self::Queue => &[queue::RULE],
+            Self::Pool => &pool::RULES,
             Self::Ring => &ring::RULES,
             Self::Cache => &cache::RULES,
             _ => &[],

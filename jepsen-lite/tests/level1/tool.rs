@@ -64,9 +64,17 @@ fn a_short_run_finds_no_violation_and_shows_why_fences_exist() {
 #[test]
 fn shared_locks_streams_rings_and_caches_have_no_violations() {
     let dir = tempfile::tempdir().unwrap();
-    let args = "--workload modes,watch,ring,cache,queue,retry,lease,redis --nemesis holder,kill";
+    let args =
+        "--workload modes,pool,watch,ring,cache,queue,retry,lease,redis --nemesis holder,kill";
     let has_checked_all = |output: &Output| {
-        let mut rules = ["single-ownership", "no-stale-reads", "event-delivery"].iter();
+        let mut rules = [
+            "single-ownership",
+            "no-stale-reads",
+            "event-delivery",
+            "no-lost-increments",
+            "one-of-list",
+        ]
+        .iter();
         let has_checked = |rule| printed(output).contains(&format!("ok      {rule}"));
         output.status.success() && rules.all(has_checked)
     };

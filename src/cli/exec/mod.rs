@@ -55,6 +55,7 @@
 
 mod channel;
 mod child;
+mod cooldown;
 mod descendants;
 mod margins;
 mod signals;
@@ -68,12 +69,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use lockring_client::wire::{DelayCause, ErrorCode};
-use lockring_client::{BootTime, Client, LockGuard, LockRequest, LostCause, Revocation};
+use lockring_client::{BootTime, Client, LockGuard, LockRequest, LostCause, Mode, Revocation};
 use lockring_core::limits::{LOCK_DELAY_MS_MAX, ONCE_PER_MS_MAX};
 use rustix::process::Signal;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
+use super::any::{AnyOptions, NONE_AVAILABLE};
 use super::exit::{Exit, holder_value};
 use super::hint::hint;
 use super::mode::ModeOptions;
@@ -138,7 +140,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// it has seen.
 ///
 /// exec passes the lock name, the fencing token and the session ID to the command in the
-/// environment variables LOCKRING_LOCK, LOCKRING_FENCE and LOCKRING_SESSION.
+/// environment variables LOCKRING_LOCK, LOCKRING_FENCE and LOCKRING_SESSION. With --any,
+/// LOCKRING_LOCK is the lock that was granted.
+///
+/// LOCKRING_CHECKPOINT contains the lock's checkpoint, and is unset if the lock has none. The
+/// command can save a new checkpoint with `lockring checkpoint save TEXT`, which finds the
+/// connection options of exec, including the access token, in LOCKRING_EXEC_CONNECTION.
 ///
 /// With --permits 1/N, exec also sets LOCKRING_INDEX to the permit's index: a number from 0 to N-1
 /// that is unique among the current holders of the semaphore. In all other modes, LOCKRING_INDEX is
@@ -186,6 +193,7 @@ Examples:
   lockring exec scheduler --wait 365d --value http://10.0.0.7:8080 -- ./scheduler
   lockring exec render --permits 1/4 --wait 1h --max-hold 30m -- ./render.sh
   lockring exec db/migrate --ttl 30s --wait 10m -- sh -c 'migrate --fence $LOCKRING_FENCE'
+  lockring exec --any accounts/a,accounts/b --wait 10m -- sh -c './test.sh $LOCKRING_LOCK'
 
 Exit codes:
   exec returns the command's exit code, or 128 + N if signal N terminated the command. It also
@@ -201,7 +209,10 @@ Exit codes:
   127  the command was not found")]
 pub(super) struct Exec {
     /// Lock name
-    name: String,
+    #[arg(required_unless_present = "list", conflicts_with = "list")]
+    name: Option<String>,
+    #[command(flatten)]
+    any: AnyOptions,
     #[command(flatten)]
     mode: ModeOptions,
     /// Time after which the lock expires unless it is renewed
@@ -235,6 +246,11 @@ pub(super) struct Exec {
     /// To force an early run, use `lockring break`, which shortens the rest of the period to at
     /// most 1m. Then run exec with --wait 2m and without this option, which would start a new
     /// period.
+    ///
+    /// With --any, TIME is a cooldown instead, and none of the above applies. The command is never
+    /// skipped. After every run, also a failed one, the granted lock is unavailable for TIME, and
+    /// --wait waits for it. If exec is killed or cannot reach the cluster, the cooldown lasts at
+    /// most 1m.
     #[arg(long, value_parser = parse_period, value_name = "TIME")]
     once_per: Option<Duration>,
     /// Keep the lock unavailable for TIME if it is lost or a signal terminates the command
@@ -360,6 +376,7 @@ impl Exec {
     }
 
     async fn acquire_and_run(self) -> anyhow::Result<RunResult> {
+        self.check_period()?;
         let client = match self.endpoints.client() {
             Ok(client) => client,
             Err(error) => return Err(exit_for_error(&error, &self.endpoints).await.into()),
@@ -375,9 +392,18 @@ impl Exec {
             signal = signals.next() => return Ok(RunResult::Interrupted(signal)),
             acquired = self.acquire_or_exit(&client) => acquired?,
         };
+        let granted_at = Instant::now();
 
         let mut signals = signals.and_job_control()?;
         let mut result = self.run_command(&guard, &mut signals).await?;
+        if let Some(mut cooldown) = self.cooldown() {
+            if !self.may_release(result) {
+                cooldown = cooldown.max(self.lock_delay);
+            }
+            cooldown::release(&client, guard, granted_at.elapsed() + cooldown, result).await;
+            return Ok(result);
+        }
+
         // Most programs exit with code 0 after a graceful shutdown, whether or not their work is
         // done. If that started a period, all other hosts would skip the unfinished job.
         if self.once_per.is_some()
@@ -388,16 +414,41 @@ impl Exec {
                 "lockring: the command was interrupted by signal {}, so this run of {} does not \
                  count for --once-per",
                 signal.as_raw(),
-                self.name
+                guard.name()
             ));
             result = RunResult::Exited(signals::exit_code(signal));
         }
         match result {
-            RunResult::Exited(0) => self.release(guard, self.once_per.map(with_tolerance)).await,
-            _ if self.may_release(result) => self.release(guard, None).await,
+            RunResult::Exited(0) => release(guard, self.once_per.map(with_tolerance)).await,
+            _ if self.may_release(result) => release(guard, None).await,
             _ => abandon(&client, guard, result).await,
         }
         Ok(result)
+    }
+
+    /// Rejects a period that the cluster would reject only after the command has run.
+    fn check_period(&self) -> Result<(), Exit> {
+        if self.once_per.is_some()
+            && matches!(self.mode.mode(), Mode::Permits { permits, of } if permits < of)
+        {
+            let message = "--once-per cannot be used with --permits, because the period would \
+                delay all permits; to give each resource of a pool a cooldown, use --any";
+            return Err(Exit {
+                code: USAGE,
+                message: message.to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    /// With a list of locks, `--once-per` is a cooldown of the granted lock.
+    fn cooldown(&self) -> Option<Duration> {
+        self.once_per.filter(|_| self.any.is_given())
+    }
+
+    /// Returns the lock of a periodic job, whose run is skipped if it is not due.
+    fn periodic_lock(&self) -> Option<&str> {
+        self.name.as_deref().filter(|_| self.once_per.is_some())
     }
 
     /// Returns whether to release the lock normally, rather than report it as lost.
@@ -433,23 +484,31 @@ impl Exec {
     }
 
     async fn acquire(&self, client: &Client) -> Result<LockGuard, lockring_client::Error> {
-        if self.once_per.is_some() {
-            return self.acquire_by_polling(client).await;
+        if let Some(name) = self.periodic_lock() {
+            return self.acquire_by_polling(client, name).await;
         }
         let request = self.request(client).wait(self.wait);
         if self.quiet {
             return request.await;
         }
-        let report = WaitReport::new(&self.name);
+        let report = match &self.name {
+            Some(name) => WaitReport::new(name),
+            None => WaitReport::for_any(&self.any.names()),
+        };
         report.during(client, self.wait, request).await
     }
 
     fn request(&self, client: &Client) -> LockRequest {
-        let mut request = client
-            .try_lock(&self.name)
+        let request = match &self.name {
+            Some(name) => client.lock(name),
+            None => client.lock_any(self.any.names()),
+        };
+        let for_cooldown = self.cooldown().map(cooldown::as_lock_delay);
+        let mut request = request
+            .wait(Duration::ZERO)
             .mode(self.mode.mode())
             .ttl(self.ttl)
-            .lock_delay(self.lock_delay)
+            .lock_delay(self.lock_delay.max(for_cooldown.unwrap_or_default()))
             .follow_events();
         if let Some(owner) = &self.owner {
             request = request.owner(owner);
@@ -469,9 +528,14 @@ impl Exec {
             code: self.conflict_exit_code,
             message: format!("{error}{}", holder_value(error)),
         };
-        if self.once_per.is_some() && has_run(error) {
+        if let Some(name) = self.periodic_lock()
+            && has_run(error)
+        {
             exit.code = 0;
-            exit.message = format!("too early to run {} again: {error}", self.name);
+            exit.message = format!("too early to run {name} again: {error}");
+        }
+        if self.any.is_given() {
+            exit.message = format!("{NONE_AVAILABLE}: {}", exit.message);
         }
         if self.quiet {
             exit.message.clear();
@@ -487,9 +551,10 @@ impl Exec {
     async fn acquire_by_polling(
         &self,
         client: &Client,
+        name: &str,
     ) -> Result<LockGuard, lockring_client::Error> {
         let deadline = Instant::now() + self.wait;
-        let mut report = WaitReport::new(&self.name);
+        let mut report = WaitReport::new(name);
         loop {
             let error = match self.request(client).await {
                 Ok(guard) => return Ok(guard),
@@ -553,7 +618,7 @@ impl Exec {
             let (due, next_check) = margins.step(remaining);
             if due > step {
                 step = due;
-                self.report_step(step, guard);
+                report_step(step, guard);
             }
 
             tokio::select! {
@@ -572,7 +637,7 @@ impl Exec {
                         if lease_lost {
                             // The supervisor detected the approaching deadline before this process
                             // did, so the user has not been told yet.
-                            self.report_step(ShutdownStep::Terminate, guard);
+                            report_step(ShutdownStep::Terminate, guard);
                             return Ok(RunResult::LeaseLost);
                         }
                         if interrupted {
@@ -586,7 +651,7 @@ impl Exec {
                         signals.command_exited_at = Some(std::time::Instant::now());
                     }
                     Some(FromSupervisor::Interrupted) => interrupted = true,
-                    Some(FromSupervisor::LeftBehind(processes)) => self.report_killed(&processes),
+                    Some(FromSupervisor::LeftBehind(processes)) => report_killed(guard, &processes),
                     Some(_) => {}
                     // The supervisor was killed.
                     None => {
@@ -607,7 +672,7 @@ impl Exec {
                 }
                 () = sleep(next_check), if step != ShutdownStep::Kill => {}
                 revocation = guard.revoke_requested(), if !revoked => {
-                    self.terminate(&command, &revocation);
+                    terminate(&command, guard, &revocation);
                     step = step.max(ShutdownStep::Terminate);
                     revoked = true;
                 }
@@ -622,58 +687,59 @@ impl Exec {
             }
         }
     }
+}
 
-    /// Sends SIGTERM to the command after a revocation. If the command is still running shortly
-    /// before the revocation deadline, it is killed.
-    fn terminate(&self, command: &SupervisedCommand, revocation: &Revocation) {
-        print::message(format_args!(
-            "lockring: lock {} was revoked ({}), terminating the command",
-            self.name, revocation.reason
-        ));
-        command.revoke();
-    }
+/// Sends SIGTERM to the command after a revocation. If the command is still running shortly
+/// before the revocation deadline, it is killed.
+fn terminate(command: &SupervisedCommand, guard: &LockGuard, revocation: &Revocation) {
+    print::message(format_args!(
+        "lockring: lock {} was revoked ({}), terminating the command",
+        guard.name(),
+        revocation.reason
+    ));
+    command.revoke();
+}
 
-    fn report_killed(&self, processes: &str) {
-        print::message(format_args!(
-            "lockring: killing the processes that the command left running, because they must not \
-             outlive lock {}: {}. Make the script `wait` for its background processes, and start \
-             daemons through a service manager such as systemd",
-            self.name,
-            print::printable(processes)
-        ));
-    }
+fn report_killed(guard: &LockGuard, processes: &str) {
+    print::message(format_args!(
+        "lockring: killing the processes that the command left running, because they must not \
+         outlive lock {}: {}. Make the script `wait` for its background processes, and start \
+         daemons through a service manager such as systemd",
+        guard.name(),
+        print::printable(processes)
+    ));
+}
 
-    fn report_step(&self, step: ShutdownStep, guard: &LockGuard) {
-        let name = &self.name;
-        match step {
-            ShutdownStep::Run => {}
-            ShutdownStep::Terminate if guard.cause_of_end() == LostCause::MaxHold => {
-                print::message(format_args!(
-                    "lockring: lock {name} is about to reach --max-hold, terminating the command"
-                ))
-            }
-            ShutdownStep::Terminate => print::message(format_args!(
-                "lockring: cannot renew lock {name}, terminating the command"
-            )),
-            ShutdownStep::Kill => print::message(format_args!(
-                "lockring: lost lock {name}, killing the command"
-            )),
-        }
-    }
-
-    /// Releases the lock. If `period` is set, the lock remains delayed until the next run is due.
-    /// If the release fails, the lease expires after its TTL.
-    async fn release(&self, guard: LockGuard, period: Option<Duration>) {
-        let released = match period {
-            Some(period) => guard.complete(period).await,
-            None => guard.release().await,
-        };
-        if let Err(error) = released {
+fn report_step(step: ShutdownStep, guard: &LockGuard) {
+    let name = guard.name();
+    match step {
+        ShutdownStep::Run => {}
+        ShutdownStep::Terminate if guard.cause_of_end() == LostCause::MaxHold => {
             print::message(format_args!(
-                "lockring: cannot release lock {}: {error}",
-                self.name
-            ));
+                "lockring: lock {name} is about to reach --max-hold, terminating the command"
+            ))
         }
+        ShutdownStep::Terminate => print::message(format_args!(
+            "lockring: cannot renew lock {name}, terminating the command"
+        )),
+        ShutdownStep::Kill => print::message(format_args!(
+            "lockring: lost lock {name}, killing the command"
+        )),
+    }
+}
+
+/// Releases the lock. If `period` is set, the lock remains delayed until the next run is due.
+/// If the release fails, the lease expires after its TTL.
+async fn release(guard: LockGuard, period: Option<Duration>) {
+    let name = guard.name().to_owned();
+    let released = match period {
+        Some(period) => guard.complete(period).await,
+        None => guard.release().await,
+    };
+    if let Err(error) = released {
+        print::message(format_args!(
+            "lockring: cannot release lock {name}: {error}"
+        ));
     }
 }
 

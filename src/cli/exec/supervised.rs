@@ -37,12 +37,18 @@ impl SupervisedCommand {
 
         let mut program = this_program();
         program.arg0(OsStr::from_bytes(SUPERVISOR_NAME.to_bytes()));
-        // Remove an inherited `LOCKRING_INDEX`, because it belongs to the lease of an enclosing
-        // `exec`, not to the lock in `LOCKRING_LOCK`.
-        match guard.index() {
-            Some(index) => program.env("LOCKRING_INDEX", index.to_string()),
-            None => program.env_remove("LOCKRING_INDEX"),
-        };
+        // Remove inherited values, because they belong to the lease of an enclosing `exec`, not to
+        // the lock in `LOCKRING_LOCK`.
+        for (variable, value) in [
+            ("LOCKRING_INDEX", guard.index().map(|it| it.to_string())),
+            ("LOCKRING_CHECKPOINT", guard.checkpoint()),
+        ] {
+            match value {
+                Some(value) => program.env(variable, value),
+                None => program.env_remove(variable),
+            };
+        }
+        program.envs([endpoints.to_variable()?]);
         let supervisor = tokio::process::Command::from(program)
             .arg(SUPERVISOR_COMMAND)
             .arg("--")

@@ -15,11 +15,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lockring_core::{
-    Abandon, Acquire, AcquireAll, Acquirer, Addresses, Break, Close, CloseCause, ClusterTime,
-    Command, EndSession, Entry, Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine,
-    MajorityClock, MemberName, MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release,
-    ReleaseByOwner, Renew, Request, RequestId, Revoke, RingName, RingOp, SessionId, SetValue,
-    SlotRange, Stamp, TokenId, Ttl, Usage, Want, Wants, Weight, codec, level,
+    Abandon, Acquire, AcquireAll, Acquirer, Addresses, AnyOf, Break, CheckpointText,
+    CheckpointWrite, Close, CloseCause, ClusterTime, Command, DeleteCheckpoint, EndSession, Entry,
+    Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine, MajorityClock, MemberName,
+    MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release, ReleaseByOwner, Renew,
+    Request, RequestId, Revoke, RingName, RingOp, SaveCheckpoint, SessionId, SetValue, SlotRange,
+    Stamp, TokenId, Ttl, Usage, Want, Wants, Weight, codec, level,
 };
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -113,6 +114,64 @@ fn level_2() -> Vec<Op> {
             wants: wants(),
             max_hold_ms: None,
             open: Some(new_session(10)),
+        }),
+    ]
+    .into_iter()
+    .chain(lists_and_checkpoints())
+    .collect()
+}
+
+/// Operations of level 2, each of which uses only one addition.
+fn lists_and_checkpoints() -> Vec<Op> {
+    let any = Some(AnyOf::parse(vec![lock("a"), lock("b")]).unwrap());
+    let (session, fence) = (session(8), Fence::claimed(4));
+    let write = CheckpointWrite {
+        version: 0,
+        text: Some(CheckpointText::parse("offset 7").unwrap()),
+    };
+    vec![
+        Op::Acquire(Acquire {
+            by: Acquirer::OneLease(new_session(11)),
+            lock: lock("a"),
+            mode: Mode::Exclusive,
+            wait_ms: 900,
+            max_hold_ms: None,
+            value: String::new(),
+            reclaim: false,
+            arrived: None,
+            any: any.clone(),
+        }),
+        Op::Abandon(Abandon {
+            session,
+            lock: lock("a"),
+            attachment: 1,
+            keeps_lease: true,
+            any,
+        }),
+        Op::SaveCheckpoint(SaveCheckpoint {
+            session,
+            lock: lock("b"),
+            fence,
+            write: write.clone(),
+        }),
+        Op::Release(Release {
+            session,
+            lock: lock("b"),
+            fence,
+            once_per_ms: 0,
+            checkpoint: Some(write.clone()),
+        }),
+        Op::ReleaseByOwner(ReleaseByOwner {
+            token_id: TokenId::default(),
+            owner: Owner::parse("other").unwrap(),
+            lock: lock("b"),
+            fence: Some(fence),
+            once_per_ms: 0,
+            checkpoint: Some(write),
+        }),
+        Op::DeleteCheckpoint(DeleteCheckpoint {
+            lock: lock("b"),
+            version: Some(1),
         }),
     ]
 }

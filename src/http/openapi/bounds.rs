@@ -18,7 +18,7 @@ type Bounds = &'static [(&'static str, u64, u64)];
 const NUMBERS: Bounds = &[
     ("*.ttl_ms", TTL_MS_MIN, TTL_MS_MAX),
     ("OpenSession.lock_delay_ms", 0, LOCK_DELAY_MS_MAX),
-    ("Acquire.wait_ms", 0, WAIT_MS_MAX),
+    ("*.wait_ms", 0, WAIT_MS_MAX),
     ("*.max_hold_ms", 1, HOLD_MS_MAX),
     ("Release.once_per_ms", 1, ONCE_PER_MS_MAX),
     ("Revoke.deadline_ms", 0, REVOKE_MS_MAX),
@@ -30,6 +30,7 @@ const NUMBERS: Bounds = &[
 const STRINGS: Bounds = &[
     ("*.owner", 0, OWNER_BYTES_MAX as u64),
     ("*.value", 0, VALUE_BYTES_MAX as u64),
+    ("*.text", 0, CHECKPOINT_BYTES_MAX as u64),
     ("LockRequest.lock", 1, LOCK_NAME_BYTES_MAX as u64),
     ("HeldLease.lock", 1, LOCK_NAME_BYTES_MAX as u64),
     ("LeaseCheck.awaited", 1, LOCK_NAME_BYTES_MAX as u64),
@@ -56,6 +57,7 @@ const LISTS: Bounds = &[
     ("RenewSessions.checks", 0, SESSIONS_PER_REQUEST_MAX as u64),
     ("Batch.requests", 1, REQUESTS_PER_BATCH_MAX as u64),
     ("AcquireAll.locks", 1, LOCKS_PER_ACQUIRE_MAX as u64),
+    ("AcquireAny.locks", 1, LOCKS_PER_ACQUIRE_MAX as u64),
     ("ChangeSlots.ranges", 0, SLOTS as u64),
 ];
 
@@ -106,6 +108,7 @@ mod tests {
     const UNLIMITED: &[&str] = &[
         "Acquire.no_expiry",
         "Acquire.reclaim",
+        "AcquireAny.no_expiry",
         "AddNode.api",
         "AddNode.peer",
         "BatchRequest.body",
@@ -113,12 +116,17 @@ mod tests {
         "BatchRequest.path",
         "BatchRequest.seen",
         "ChangeSlots.epoch",
+        "CheckpointWrite.delete",
+        "CheckpointWrite.version",
         "ConfirmSlots.epoch",
         "InitCluster.new_nodes",
         "InitCluster.single",
+        "LeaseCheck.awaits_any",
         "LeaseCheck.held",
         "OpenSession.no_expiry",
         "RenewSessions.brief",
+        "SaveCheckpoint.delete",
+        "SaveCheckpoint.version",
         "TransferLeader.to",
     ];
 

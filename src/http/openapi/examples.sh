@@ -87,6 +87,51 @@ curl -X PUT http://127.0.0.1:7420/v1/locks/account%2F1/value \
   --json '{"session": "'$SESSION'", "fence": '$FENCE', "value": "10.0.0.5:8080"}'
 #> {"set": true, "replayed": false}
 
+### save_checkpoint
+curl -X PUT http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint \
+  --json '{"session": "'$SESSION'", "fence": '$FENCE', "version": 0, "text": "offset 17"}'
+#> {"version": 8172372361222, "replayed": false}
+
+### get_checkpoint
+curl http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint
+#> {
+#>   "lock": "account/1",
+#>   "text": "offset 17",
+#>   "version": 8172372361222,
+#>   "fence": 8172372361218,
+#>   "age_ms": 12
+#> }
+
+### list_checkpoints
+curl "http://127.0.0.1:7420/v1/checkpoints?prefix=account/"
+#> {
+#>   "checkpoints": [
+#>     {
+#>       "lock": "account/1",
+#>       "text": "offset 17",
+#>       "version": 8172372361222,
+#>       "fence": 8172372361218,
+#>       "age_ms": 25
+#>     }
+#>   ]
+#> }
+
+### delete_checkpoint
+curl -X DELETE http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint
+#> {"deleted": true, "replayed": false}
+
+### acquire_any
+curl http://127.0.0.1:7420/v1/acquire-any \
+  --json '{"locks": ["account/1", "account/3"], "owner": "worker-3", "ttl_ms": 600000}'
+#> {
+#>   "lock": "account/3",
+#>   "session": "5be0c1a97d3f4e2a8c6b1d0f9e8a7b6c",
+#>   "mode": "exclusive",
+#>   "fence": 8172372361220,
+#>   "expires_in_ms": 600000,
+#>   "replayed": false
+#> }
+
 ### check_fence
 curl "http://127.0.0.1:7420/v1/locks/account%2F1/check?fence=$FENCE"
 #> {"current": true, "highest_fence": 8172372361218}

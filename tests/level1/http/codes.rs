@@ -22,7 +22,11 @@ use super::raw::{TIMEOUT, raw, request};
 #[test]
 fn every_error_code_is_tested_here() {
     // Each test below contains `problem(status, "code")` for the code that it tests.
-    let here = concat!(include_str!("codes.rs"), include_str!("reclaim.rs"));
+    let here = concat!(
+        include_str!("codes.rs"),
+        include_str!("reclaim.rs"),
+        include_str!("checkpoints.rs")
+    );
     // This code needs nodes of two versions, so `processes/upgrade.rs` tests it.
     let needs_one_node = |code: &&ErrorCode| **code != ErrorCode::UpgradeIncomplete;
     for code in ErrorCode::ALL.iter().filter(needs_one_node) {

@@ -9,6 +9,8 @@ mod codes;
 mod leases;
 mod opening;
 mod reclaim;
+mod checkpoints;
+mod any;
 mod rules;
 mod browsers;
 mod fields;

@@ -61,6 +61,12 @@ async fn token_gives_no_access_to_what_belongs_to_another() {
     let own = call("b", "POST", "/v1/locks/b%2F1/acquire", body).await;
     own.success(200);
 
+    let write = json!({"session": a, "fence": fence, "version": 0, "text": "secret"});
+    let saved = call("a", "PUT", "/v1/locks/a%2F1/checkpoint", write.clone()).await;
+    saved.success(200);
+    let listed = call("b", "GET", "/v1/checkpoints", Value::Null).await;
+    assert_eq!(listed.success(200)["checkpoints"], json!([]));
+
     // Only the first lock belongs to `b`.
     let wants = json!([{"lock": "b/2"}, {"lock": "a/2"}]);
     for (method, path, body) in [
@@ -68,6 +74,11 @@ async fn token_gives_no_access_to_what_belongs_to_another() {
         ("POST", "/v1/locks/a%2F2/acquire", json!({"session": b})),
         ("POST", "/v1/acquire", json!({"session": b, "locks": wants})),
         ("GET", "/v1/locks/a%2F1", Value::Null),
+        ("POST", "/v1/acquire-any", json!({"locks": ["b/2", "a/2"]})),
+        ("GET", "/v1/locks/a%2F1/checkpoint", Value::Null),
+        ("PUT", "/v1/locks/a%2F1/checkpoint", write.clone()),
+        // Only an operator may delete a checkpoint without holding its lock.
+        ("DELETE", "/v1/locks/b%2F1/checkpoint", Value::Null),
         ("GET", "/v1/locks/a%2F1/history", Value::Null),
         ("GET", "/v1/locks/a%2F1/why", Value::Null),
         ("GET", "/v1/events", Value::Null),

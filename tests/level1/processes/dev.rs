@@ -123,6 +123,27 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
     assert_eq!(dev.end(Signal::INT).await, Some(0));
 }
 
+#[tokio::test]
+async fn first_requests_can_take_any_lock_and_save_a_checkpoint() {
+    for is_any in [true, false] {
+        let dev = Dev::start(base_port(), &["--ephemeral", "--nodes", "1"]);
+        let api = dev.api(0);
+        // Without a list, the write is the first request that needs feature level 2.
+        let granted = match is_any {
+            true => {
+                api.post("/v1/acquire-any", json!({"locks": ["a", "b"]}))
+                    .await
+            }
+            false => api.post("/v1/locks/a/acquire", json!({})).await,
+        };
+        let lease = granted.unwrap().expect(200).unwrap();
+        let write = json!({"session": lease["session"], "fence": lease["fence"], "version": 0, "text": "1"});
+        let saved = api.put("/v1/locks/a/checkpoint", write).await;
+        saved.unwrap().expect(200).unwrap();
+        assert_eq!(dev.end(Signal::INT).await, Some(0));
+    }
+}
+
 /// `dev` uses the default `election_ms`, so in a larger cluster, an election could make the request
 /// fail.
 #[tokio::test]

@@ -143,6 +143,9 @@ async fn cluster_is_restored_from_a_backup() {
         let held = caller.acquire(&session, "held", 0).await;
         let backup = cluster.dir().join("backup").display().to_string();
         let url = cluster.endpoints().join(",");
+        let lease = format!("--lock held --session {session} --fence {}", held.fence);
+        let save = format!("checkpoint save offset-7 {lease} --endpoints {url}");
+        succeeds(&save.split(' ').collect::<Vec<_>>());
         let saved = succeeds(&["backup", "--output", &backup, "--endpoints", &url]);
         assert!(saved.contains("1 locks and 1 sessions"), "{saved}");
         let later = caller.acquire(&session, "later", 0).await;
@@ -168,6 +171,8 @@ async fn cluster_is_restored_from_a_backup() {
         let fence = keep_sessions.then_some(held.fence);
         assert_eq!(caller.held_fence("held").await, fence);
         assert_eq!(caller.held_fence("later").await, None);
+        let checkpoint = caller.get("/v1/locks/held/checkpoint").await;
+        assert_eq!(checkpoint["text"], "offset-7");
         if !keep_sessions {
             // Only the restored node's history contains this event.
             let restored = Caller::of_nodes(&cluster, [1]);

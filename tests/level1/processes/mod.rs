@@ -2,6 +2,7 @@
 
 mod audit;
 mod backups;
+mod checkpoints;
 mod client;
 mod commands;
 mod connections;
@@ -28,6 +29,7 @@ mod output;
 mod panic;
 mod paused_holder;
 mod paused_leader;
+mod pools;
 mod replace;
 mod restart;
 mod snapshot;

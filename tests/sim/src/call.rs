@@ -44,6 +44,12 @@ pub async fn call(
             Ok(_) => holders(replica, &lock),
             Err(_) => Response::NoEffect,
         },
+        Request::Checkpoint(lock) => match replica.read_barrier(TIMEOUT).await {
+            Ok(_) => replica.view(|machine| {
+                Response::Checkpoint(machine.revision(), machine.checkpoint(&lock).cloned())
+            }),
+            Err(_) => Response::NoEffect,
+        },
         Request::Table(ring, fresh) => {
             let consistency = match fresh {
                 Fresh::Linearizable => Consistency::Linearizable,
@@ -166,6 +172,7 @@ async fn call_service(
         | Op::Close(_)
         | Op::Release(_)
         | Op::ReleaseByOwner(_)
+        | Op::SaveCheckpoint(_)
         | Op::Revoke(_)
         | Op::Break(_) => to_response(service.commit(&proposer, key, op, Ok).await),
         // The service issues these commands itself, or has no method for them.

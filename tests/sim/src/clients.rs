@@ -1,8 +1,8 @@
 //! Clients. Each has one call at a time, at a random node, and may lose the result.
 //!
 //! This module sends the calls. What a client does is determined by its [`Behaviour`]: it competes
-//! for locks (`holder`), waits for one (`waiter`), is a member of a ring (`member`), or takes as
-//! much as it can (`hostile`).
+//! for locks (`holder`), waits for one (`waiter`), takes any lock of a list (`pool`), is a member
+//! of a ring (`member`), or takes as much as it can (`hostile`).
 
 use std::fmt::Debug;
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use lockring_core::{
-    Fence, Holder, LockName, Mode, NodeId, Op, Outcome, Reply, RequestId, RingName, RingView,
-    SessionId,
+    Checkpoint, Fence, Holder, LockName, Mode, NodeId, Op, Outcome, Reply, RequestId, RingName,
+    RingView, SessionId,
 };
 
 /// One call.
@@ -36,6 +36,8 @@ pub enum Request {
     ServiceCall(RequestId, Op),
     /// A linearizable read of a lock's holders.
     Read(LockName),
+    /// A linearizable read of a lock's checkpoint.
+    Checkpoint(LockName),
     /// A read of a ring.
     Table(RingName, Fresh),
 }
@@ -59,6 +61,8 @@ pub enum Response {
     Renewed(Reply, Vec<(Fence, u64)>),
     /// The revision of a read, and the lock's holders.
     Holders(u64, Vec<Holder>),
+    /// The revision of a read, and the lock's checkpoint.
+    Checkpoint(u64, Option<Checkpoint>),
     /// The revision of a read, and the ring.
     Table(u64, Table),
     /// The request is queued. The client has to repeat the call to get the result.
@@ -98,7 +102,7 @@ impl Request {
     pub fn command(&self) -> Option<(RequestId, &Op)> {
         match self {
             Self::Command(request, op) | Self::ServiceCall(request, op) => Some((*request, op)),
-            Self::Read(_) | Self::Table(..) => None,
+            Self::Read(_) | Self::Checkpoint(_) | Self::Table(..) => None,
         }
     }
 }
@@ -110,6 +114,7 @@ impl Call {
         match &self.response {
             Response::Reply(reply) | Response::Renewed(reply, _) => Some(reply),
             Response::Holders(..)
+            | Response::Checkpoint(..)
             | Response::Table(..)
             | Response::Queued
             | Response::NoEffect
@@ -129,7 +134,9 @@ impl Call {
     pub fn revision(&self) -> Option<u64> {
         match &self.response {
             Response::Reply(reply) | Response::Renewed(reply, _) => Some(reply.revision),
-            Response::Holders(revision, _) | Response::Table(revision, _) => Some(*revision),
+            Response::Holders(revision, _)
+            | Response::Checkpoint(revision, _)
+            | Response::Table(revision, _) => Some(*revision),
             Response::Queued | Response::NoEffect | Response::Unknown => None,
         }
     }

@@ -17,8 +17,9 @@
 //! `jepsen-lite` tests them under real faults.
 //!
 //! Reading order: `rng`, `net`, `disk`, `node`, `world`, `conditions`, `history`, `call`,
-//! `clients`, `holder`, `member`, `waiter`, `hostile`, `watcher`, `kinds`, `faults`, `quiet`,
-//! `late`, `wall_clocks`, `situations`, `shared_log`, `record`, `run`, `operations`, `liveness`.
+//! `clients`, `holder`, `member`, `waiter`, `pool`, `hostile`, `watcher`, `kinds`, `faults`,
+//! `quiet`, `late`, `wall_clocks`, `situations`, `shared_log`, `record`, `run`, `operations`,
+//! `liveness`.
 
 pub mod rng;
 pub mod net;
@@ -33,6 +34,7 @@ pub mod clients;
 pub mod holder;
 pub mod member;
 pub mod waiter;
+pub mod pool;
 pub mod hostile;
 pub mod watcher;
 pub mod kinds;

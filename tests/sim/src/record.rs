@@ -13,12 +13,13 @@ use jepsen_lite::history::{Event, History, Kind, LOGGED, NEMESIS};
 use lockring::http::{code_of, public_view};
 use lockring::service::Notice;
 use lockring_core::{
-    Acquire, AcquireAll, Acquirer, Close, EndSession, EventData, Fence, LockName, Op, Outcome,
-    Refusal, Release, Renew, Renewal, RequestId, RingTable, SessionId,
+    Acquire, AcquireAll, Acquirer, CheckpointWrite, Close, EndSession, EventData, Fence, LockName,
+    Op, Outcome, Refusal, Release, Renew, Renewal, RequestId, RingTable, SessionId,
 };
 use serde_json::{Value, json};
 
 use crate::history::{Call, Fresh, Request, Response};
+use crate::pool::counter_in;
 use crate::world::{NO_CLIENT, World};
 
 /// The order within one millisecond: nodes apply the log, then answers arrive, then clients send
@@ -124,6 +125,10 @@ fn request_event(request: &Request) -> Event {
             key: Some(lock.to_string()),
             ..call("modes", "holders", Value::Null)
         },
+        Request::Checkpoint(lock) => Event {
+            key: Some(lock.to_string()),
+            ..call("pool", "checkpoint", Value::Null)
+        },
         Request::Table(ring, fresh) => {
             let consistency = match fresh {
                 Fresh::Linearizable => "linearizable",
@@ -156,12 +161,21 @@ fn command(request: RequestId, op: &Op) -> Event {
         fence: fence.map(Fence::number),
         ..plain(f, None)
     };
+    let in_pool = |event: Event| Event {
+        workload: "pool".to_owned(),
+        ..event
+    };
 
     let mut event = match op {
         Op::Open(new) => Event {
             ttl_ms: Some(new.ttl.ms()),
             ..plain("open", None)
         },
+        Op::Acquire(op) if op.any.is_some() => in_pool(plain("acquire-any", Some(op.by.session()))),
+        Op::SaveCheckpoint(op) => in_pool(lease("save", op.session, &op.lock, op.fence)),
+        Op::Release(op) if op.checkpoint.is_some() => {
+            in_pool(lease("release", op.session, &op.lock, op.fence))
+        }
         Op::Acquire(Acquire { by, lock, .. }) => {
             let (session, ttl_ms) = match by {
                 Acquirer::Session(session) => (Some(*session), None),
@@ -203,7 +217,14 @@ fn command(request: RequestId, op: &Op) -> Event {
 
 /// The other parameters of a request.
 fn details(op: &Op) -> Vec<(&'static str, Value)> {
+    let counter = |write: &CheckpointWrite| ("counter", json!(counter_in(write.text.as_ref())));
     match op {
+        Op::Acquire(op) if op.any.is_some() => {
+            let locks = op.locks().iter().map(|lock| json!({"lock": lock}));
+            vec![("locks", locks.collect()), ("wait_ms", json!(op.wait_ms))]
+        }
+        Op::SaveCheckpoint(op) => vec![counter(&op.write)],
+        Op::Release(op) => op.checkpoint.iter().map(counter).collect(),
         Op::Open(new) => vec![("lock_delay_ms", json!(new.lock_delay_ms))],
         Op::Acquire(op) => vec![
             ("mode", json!(op.mode)),
@@ -237,7 +258,19 @@ fn response_event(sent: &Event, call: &Call) -> (Kind, Event) {
     };
 
     match &call.response {
-        Response::Reply(reply) => outcome(&reply.outcome, response(json!(reply.replayed)), error),
+        Response::Reply(reply) => {
+            let value = match call.outcome() {
+                Some((Op::Acquire(op), Outcome::Granted(grant))) if op.any.is_some() => {
+                    json!({"lock": op.granted_lock(grant), "replayed": reply.replayed})
+                }
+                _ => json!(reply.replayed),
+            };
+            outcome(&reply.outcome, response(value), error)
+        }
+        Response::Checkpoint(_, checkpoint) => {
+            let counter = counter_in(checkpoint.as_ref().map(|it| &it.text));
+            (Kind::Ok, response(json!({"counter": counter})))
+        }
         Response::Renewed(reply, revoked) => {
             let row = |(fence, left): &(Fence, u64)| json!({"fence": fence, "ends_in_ms": left});
             let revoked: Vec<Value> = revoked.iter().map(row).collect();

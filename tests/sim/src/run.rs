@@ -89,6 +89,9 @@ fn new_world(seed: u64, rng: &mut Rng) -> World {
     // Only a fifth of the runs have hostile clients, because large calls are slow to simulate.
     let is_attacked = Rng::of(seed, "hostile").happens_per_million(200_000);
     world.add_clients(holders, members, if is_attacked { 4 } else { 0 });
+    if Rng::of(seed, "pool").happens_per_million(250_000) {
+        world.add_pool();
+    }
 
     if let Some(path) = std::env::var_os(TRACE_FILE)
         && let Err(error) = world.trace.write_to(path.as_ref())

@@ -24,6 +24,7 @@ use crate::member::{Member, Span};
 use crate::net::Net;
 use crate::node::{Collected, Millis, Node, Setup, reports_damage};
 use crate::panics;
+use crate::pool;
 use crate::rng::{Rng, Trace};
 use crate::shared_log::SharedLog;
 use crate::waiter::Waiter;
@@ -166,6 +167,16 @@ impl World {
         for number in 0..WATCHERS {
             let rng = Rng::of(self.seed, &format!("watcher {number}"));
             self.watchers.push(Watcher::new(rng));
+        }
+    }
+
+    /// Adds the workers of a pool of locks.
+    pub fn add_pool(&mut self) {
+        for _ in 0..pool::WORKERS {
+            let number = self.clients.len();
+            let rng = Rng::of(self.seed, &format!("client {number}"));
+            let worker = Box::new(pool::Worker::default());
+            self.clients.push(Client::new(number, rng, worker));
         }
     }
 

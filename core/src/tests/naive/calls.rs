@@ -21,6 +21,7 @@ pub(super) fn caller(op: &Op) -> Option<SessionId> {
         })
         | Op::Abandon(Abandon { session, .. })
         | Op::Release(Release { session, .. })
+        | Op::SaveCheckpoint(SaveCheckpoint { session, .. })
         | Op::SetValue(SetValue { session, .. }) => Some(*session),
         _ => None,
     }
@@ -36,6 +37,11 @@ pub(super) fn chosen(op: &Op) -> Option<&NewSession> {
         Op::AcquireAll(all) => all.open.as_ref(),
         _ => None,
     }
+}
+
+/// The locks of an acquire or an abandon.
+pub(super) fn listed<'a>(lock: &'a LockName, any: Option<&'a AnyOf>) -> &'a [LockName] {
+    any.map_or(std::slice::from_ref(lock), |any| any)
 }
 
 impl Call {
@@ -107,7 +113,9 @@ impl Naive {
             return reply;
         }
         let outcome = match caller(&command.op) {
-            Some(id) if self.session(id).is_none() => {
+            Some(id)
+                if self.session(id).is_none() && !matches!(command.op, Op::SaveCheckpoint(_)) =>
+            {
                 let is_known = self.ended.iter().any(|(ended, _)| *ended == id);
                 if matches!(command.op, Op::Close(_)) && !is_known {
                     self.ended.push((id, SessionEndCause::NeverExisted));
@@ -184,7 +192,8 @@ impl Naive {
     fn unless_ended(&self, op: &Op, outcome: Outcome) -> Outcome {
         let granted: Vec<_> = match (op, &outcome) {
             (Op::Acquire(acquire), Outcome::Granted(grant)) => {
-                Vec::from([(acquire.lock.clone(), grant.fence)])
+                let locks = listed(&acquire.lock, acquire.any.as_ref());
+                Vec::from([(locks[usize::from(grant.choice)].clone(), grant.fence)])
             }
             (_, Outcome::GrantedAll(all)) => {
                 let leases = all.leases.iter();
@@ -292,13 +301,30 @@ impl Naive {
                 lock,
                 attachment,
                 keeps_lease,
-            }) => self.abandon(*session, lock, *attachment, *keeps_lease),
+                any,
+            }) => self.abandon(
+                *session,
+                listed(lock, any.as_ref()),
+                *attachment,
+                *keeps_lease,
+            ),
             Op::Release(Release {
                 session,
                 lock,
                 fence,
                 once_per_ms,
-            }) => self.release(*session, lock, fence.number(), *once_per_ms),
+                checkpoint,
+            }) => self.release(
+                *session,
+                lock,
+                fence.number(),
+                *once_per_ms,
+                checkpoint.as_ref(),
+            ),
+            Op::SaveCheckpoint(op) => {
+                self.save_checkpoint(op.session, &op.lock, op.fence.number(), &op.write)
+            }
+            Op::DeleteCheckpoint(op) => self.delete_checkpoint(op),
             Op::SetValue(SetValue {
                 session,
                 lock,
@@ -336,24 +362,33 @@ impl Naive {
             value,
             reclaim,
             arrived,
+            any,
         }) = op
         else {
             unreachable!("only called for an acquire")
         };
+        let locks = listed(lock, any.as_ref());
         let wanted = Wanted {
-            lock,
+            lock: &locks[0],
             mode: *mode,
             wait_ms: *wait_ms,
             max_hold_ms: max_hold_ms.map(|ms| ms.clamp(1, limits::HOLD_MS_MAX)),
             value,
         };
         match by {
-            Acquirer::Session(id) => self.acquire(*id, &wanted),
-            Acquirer::OneLease(new) if *reclaim && *mode == Mode::Exclusive => {
+            _ if locks.len() > 1 => self.acquire_any(by, locks, &wanted),
+            Acquirer::OneLease(new) if *reclaim && *mode == Mode::Exclusive && any.is_none() => {
                 self.reclaim(new, &wanted, *arrived)
             }
-            Acquirer::OneLease(new) => self.acquire_one_lease(new, &wanted),
-            Acquirer::Opening(new) => self.open_and_acquire(new, &wanted),
+            _ => self.acquire_by(by, &wanted),
+        }
+    }
+
+    pub(super) fn acquire_by(&mut self, by: &Acquirer, wanted: &Wanted<'_>) -> Outcome {
+        match by {
+            Acquirer::Session(id) => self.acquire(*id, wanted),
+            Acquirer::OneLease(new) => self.acquire_one_lease(new, wanted),
+            Acquirer::Opening(new) => self.open_and_acquire(new, wanted),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::vec;
 use std::vec::Vec;
 
-use super::calls::caller;
+use super::calls::{caller, listed};
 use super::*;
 
 impl Naive {
@@ -92,8 +92,11 @@ impl Naive {
                 self.expire_session(*session);
                 vec![]
             }
-            Op::Acquire(Acquire { lock, .. })
-            | Op::Abandon(Abandon { lock, .. })
+            Op::Acquire(Acquire { lock, any, .. }) | Op::Abandon(Abandon { lock, any, .. }) => {
+                listed(lock, any.as_ref()).iter().collect()
+            }
+            Op::SaveCheckpoint(SaveCheckpoint { lock, .. })
+            | Op::DeleteCheckpoint(DeleteCheckpoint { lock, .. })
             | Op::Release(Release { lock, .. })
             | Op::ReleaseByOwner(ReleaseByOwner { lock, .. })
             | Op::SetValue(SetValue { lock, .. })

@@ -115,8 +115,7 @@ impl Naive {
             if self.delayed(lock) || !room {
                 return;
             }
-            self.waits.retain(|w| w.ticket != wait.ticket);
-            let outcome = self.grant(&wait);
+            let outcome = self.grant_first_free(&wait);
             self.answer(wait.calls, &outcome);
         }
     }
@@ -150,13 +149,20 @@ impl Naive {
             outcome.get_or_insert(Refusal::SessionGone { session, cause });
         }
         if let Some(refusal) = outcome {
-            self.answer(wait.calls, &Outcome::Refused(refusal));
+            self.answer(wait.calls.clone(), &Outcome::Refused(refusal));
         }
-        self.freed.push(wait.lock.clone());
+        self.cleanup_budget = self.cleanup_budget.saturating_sub(wait.others.len());
+        for lock in wait.locks() {
+            self.left_queue(&wait, lock, refusal.clone());
+        }
+    }
+
+    pub(super) fn left_queue(&mut self, wait: &Wait, lock: LockName, refusal: Option<Refusal>) {
+        self.freed.push(lock.clone());
         self.emit(EventData::WaitEnded {
-            lock: wait.lock,
+            lock,
             session: wait.session,
-            ticket,
+            ticket: wait.ticket,
             refusal,
             waited_ms: self.clock.0 - wait.since.0,
         });
@@ -207,11 +213,13 @@ impl Naive {
             self.end_lease_of_ended(id, &lock);
         }
         let waits = self.waits.iter().filter(|w| w.session == id);
-        let mut waits: Vec<_> = waits.map(|w| (w.lock.clone(), w.ticket)).collect();
+        let first_by_name = |w: &Wait| (w.locks().into_iter().min(), w.ticket);
+        let mut waits: Vec<_> = waits.map(first_by_name).collect();
         waits.sort();
-        for (_, ticket) in waits.into_iter().take(self.cleanup_budget) {
-            self.cleanup_budget -= 1;
-            self.end_wait_of_ended(id, ticket);
+        for (_, ticket) in waits {
+            if self.try_spend_cleanup_budget() {
+                self.end_wait_of_ended(id, ticket);
+            }
         }
         let has_leases = self.leases.iter().any(|l| l.session == id);
         if !has_leases && !self.waits.iter().any(|w| w.session == id) {

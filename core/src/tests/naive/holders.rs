@@ -50,6 +50,7 @@ impl Naive {
             expires_at: self.ends_at(self.session(id).unwrap()),
             hold_until: lease.hold_until,
             has_replaced: false,
+            choice: 0,
         }
     }
 
@@ -148,11 +149,22 @@ impl Naive {
         lock: &LockName,
         fence: u64,
         once_per_ms: u64,
+        checkpoint: Option<&CheckpointWrite>,
     ) -> Outcome {
         let lease = match self.lease_with(id, lock, fence) {
             Ok(lease) => lease,
             Err(stale) => return stale,
         };
+        if let Mode::Permits { permits, of } = lease.mode
+            && permits != of
+            && once_per_ms != 0
+        {
+            return Outcome::Refused(Refusal::PeriodOnPermits);
+        }
+        let saved = checkpoint.map(|write| self.save_checkpoint(id, lock, fence, write));
+        if let Some(refused @ Outcome::Refused(_)) = saved {
+            return refused;
+        }
         self.end_lease(fence, LeaseEnd::Released);
         self.start_period(&lease, once_per_ms);
         self.after_lease_end(id, lock, SessionEndCause::Closed);

@@ -63,7 +63,7 @@ impl Naive {
                 }
                 Some(KeyChange::Release) => {
                     let lease = self.leases_on(&step.lock)[0];
-                    self.release(lease.session, &step.lock, lease.fence, 0);
+                    self.release(lease.session, &step.lock, lease.fence, 0, None);
                 }
                 None => {}
             }

@@ -60,6 +60,9 @@ impl Naive {
             if wait.mode != wanted.mode {
                 return conflict(wait.mode);
             }
+            if !wait.others.is_empty() {
+                return Outcome::Refused(Refusal::WaitConflict { lock: lock.clone() });
+            }
             return match wanted.wait_ms {
                 0 => Outcome::Refused(self.not_free(lock)),
                 _ => self.join_wait(wait.ticket, wanted.wait_ms),
@@ -207,6 +210,7 @@ impl Naive {
             since: self.clock,
             until: self.clock.plus_ms(wanted.wait_ms.min(limits::WAIT_MS_MAX)),
             lock: wanted.lock.clone(),
+            others: vec![],
             mode: wanted.mode,
             max_hold_ms: wanted.max_hold_ms,
             value: wanted.value.clone(),
@@ -298,11 +302,11 @@ impl Naive {
     pub(super) fn abandon(
         &mut self,
         id: SessionId,
-        lock: &LockName,
+        locks: &[LockName],
         attachment: u64,
         keeps_lease: bool,
     ) -> Outcome {
-        let wait = self.wait_of(id, lock).cloned();
+        let wait = self.wait_of(id, &locks[0]).cloned();
         let wait = wait.filter(|w| w.attachment == attachment);
         if let Some(wait) = wait {
             // A session that was opened for this wait ends with it.
@@ -314,12 +318,13 @@ impl Naive {
             }
             return Outcome::Abandoned(AbandonOutcome::Wait);
         }
-        let lease = self.lease(id, lock).cloned();
-        match lease.filter(|l| l.attachment == attachment && attachment > 0 && !keeps_lease) {
+        let mut leases = locks.iter().filter_map(|lock| self.lease(id, lock));
+        let lease = leases.find(|l| l.attachment == attachment && attachment > 0 && !keeps_lease);
+        match lease.cloned() {
             None => Outcome::Abandoned(AbandonOutcome::Nothing),
             Some(lease) => {
                 self.end_lease(lease.fence, LeaseEnd::Released);
-                self.after_lease_end(id, lock, SessionEndCause::Closed);
+                self.after_lease_end(id, &lease.lock, SessionEndCause::Closed);
                 Outcome::Abandoned(AbandonOutcome::Lease)
             }
         }

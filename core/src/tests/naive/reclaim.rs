@@ -93,6 +93,7 @@ impl Naive {
             return Outcome::Refused(Refusal::FenceStale { highest_fence });
         };
         let fence = op.fence.map_or(lease.fence, Fence::number);
-        self.release(lease.session, &op.lock, fence, op.once_per_ms)
+        let write = op.checkpoint.as_ref();
+        self.release(lease.session, &op.lock, fence, op.once_per_ms, write)
     }
 }

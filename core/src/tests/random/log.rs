@@ -5,6 +5,7 @@ use std::string::String;
 use std::vec::Vec;
 
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::super::{lock, session};
@@ -32,10 +33,12 @@ pub(in crate::tests) struct Log {
     idempotency_window: u32,
     sent: Vec<Command>,
     /// Waits, with their attachments.
-    waits: Vec<(SessionId, LockName, u64)>,
+    waits: Vec<(SessionId, LockName, Option<AnyOf>, u64)>,
     leases: Vec<(SessionId, LockName, Fence)>,
     /// What the clients saw last of each held lock; see [`KeyStep::seen`].
     keys: BTreeMap<LockName, KeyVersion>,
+    /// The latest version of each checkpoint that a reply has reported.
+    versions: BTreeMap<LockName, u64>,
 }
 
 impl Log {
@@ -56,6 +59,7 @@ impl Log {
             waits: Vec::new(),
             leases: Vec::new(),
             keys: BTreeMap::new(),
+            versions: BTreeMap::new(),
         }
     }
 
@@ -190,7 +194,9 @@ impl Log {
             return Op::Open(self.new_session(id));
         }
 
-        match self.rng.random_range(0..134) {
+        match self.rng.random_range(0..150) {
+            148.. => self.delete_checkpoint(),
+            134.. => self.save_checkpoint(),
             126.. => self.opening(),
             123.. => self.release_by_owner(),
             112.. => self.reclaim(),
@@ -318,7 +324,49 @@ impl Log {
             // The option has no effect in most of these requests.
             reclaim: self.rng.random_bool(0.1),
             arrived: None,
+            any: self.rng.random_bool(0.3).then(|| self.any_of()),
         })
+    }
+
+    /// One to three locks, in any order.
+    fn any_of(&mut self) -> AnyOf {
+        let mut locks = ["a", "b", "b/1", "c"].map(lock).to_vec();
+        locks.shuffle(&mut self.rng);
+        locks.truncate([1, 2, 2, 2, 3][self.rng.random_range(0..5)]);
+        AnyOf::parse(locks).unwrap()
+    }
+
+    fn save_checkpoint(&mut self) -> Op {
+        let (session, lock, fence) = self.lease();
+        Op::SaveCheckpoint(SaveCheckpoint {
+            write: self.checkpoint_write(&lock),
+            session,
+            lock,
+            fence,
+        })
+    }
+
+    fn delete_checkpoint(&mut self) -> Op {
+        let lock = self.lock();
+        let version = self.checkpoint_write(&lock).version;
+        let version = self.rng.random_bool(0.5).then_some(version);
+        Op::DeleteCheckpoint(DeleteCheckpoint { lock, version })
+    }
+
+    /// A write or a deletion, usually with the latest version that the clients know.
+    fn checkpoint_write(&mut self, lock: &LockName) -> CheckpointWrite {
+        let known = self.versions.get(lock).copied();
+        let length = [None, Some(0), Some(1), Some(2), Some(100)][self.rng.random_range(0..5)];
+        CheckpointWrite {
+            version: known.filter(|_| self.rng.random_bool(0.85)).unwrap_or(0),
+            text: length.map(|length| CheckpointText::parse(&"x".repeat(length)).unwrap()),
+        }
+    }
+
+    /// The write that some releases carry.
+    fn last_write(&mut self, lock: &LockName) -> Option<CheckpointWrite> {
+        let write = self.checkpoint_write(lock);
+        self.rng.random_bool(0.2).then_some(write)
     }
 
     /// A reclaim, usually with the same identity as the other reclaims.
@@ -338,6 +386,7 @@ impl Log {
             value: self.value(),
             reclaim: true,
             arrived: self.arrival(),
+            any: None,
         })
     }
 
@@ -360,6 +409,7 @@ impl Log {
             (lock, token_id, owner) = usual_identity();
         }
         Op::ReleaseByOwner(ReleaseByOwner {
+            checkpoint: self.last_write(&lock),
             token_id,
             owner,
             lock,
@@ -448,21 +498,23 @@ impl Log {
 
     fn abandon(&mut self) -> Op {
         let known = self.recent(self.waits.len());
-        let (session, lock, attachment) = match known {
+        let (session, lock, any, attachment) = match known {
             Some(at) => self.waits[at].clone(),
-            None => (self.session(), self.lock(), 0),
+            None => (self.session(), self.lock(), None, 0),
         };
         Op::Abandon(Abandon {
             session,
             lock,
             attachment,
             keeps_lease: self.rng.random_bool(0.2),
+            any,
         })
     }
 
     fn release(&mut self) -> Op {
         let (session, lock, fence) = self.lease();
         Op::Release(Release {
+            checkpoint: self.last_write(&lock),
             session,
             lock,
             fence,
@@ -551,9 +603,16 @@ impl Log {
         }
         for (command, reply) in entry.commands.iter().zip(&applied.replies) {
             match (&command.op, &reply.outcome) {
-                (Op::Acquire(Acquire { lock, .. }), Outcome::Queued(queued)) => {
-                    let wait = (queued.session, lock.clone(), queued.attachment);
+                (Op::Acquire(Acquire { lock, any, .. }), Outcome::Queued(queued)) => {
+                    let wait = (queued.session, lock.clone(), any.clone(), queued.attachment);
                     self.waits.push(wait);
+                }
+                (
+                    Op::SaveCheckpoint(SaveCheckpoint { lock, .. }),
+                    Outcome::CheckpointSaved { version }
+                    | Outcome::Refused(Refusal::VersionStale { version }),
+                ) => {
+                    self.versions.insert(lock.clone(), *version);
                 }
                 (Op::Keys(keys), Outcome::KeysChanged) => {
                     for step in keys.steps.iter() {

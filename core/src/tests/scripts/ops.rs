@@ -39,12 +39,14 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
             lock: words.lock(),
             attachment: words.number("at").unwrap(),
             keeps_lease: words.text("keeps").is_some(),
+            any: any_of(words),
         }),
         "release" => Op::Release(Release {
             session: words.session(1),
             lock: words.lock(),
             fence: fence(words),
             once_per_ms: words.number("period").unwrap_or(0),
+            checkpoint: checkpoint_write(words),
         }),
         "owner-release" => Op::ReleaseByOwner(ReleaseByOwner {
             token_id: words.token_id(),
@@ -52,6 +54,17 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
             lock: words.lock(),
             fence: words.number("fence").map(Fence::claimed),
             once_per_ms: 0,
+            checkpoint: checkpoint_write(words),
+        }),
+        "save" => Op::SaveCheckpoint(SaveCheckpoint {
+            session: words.session(1),
+            lock: words.lock(),
+            fence: fence(words),
+            write: checkpoint_write(words).unwrap(),
+        }),
+        "delete" => Op::DeleteCheckpoint(DeleteCheckpoint {
+            lock: super::super::lock(words.plain[1]),
+            version: words.number("version"),
         }),
         "value" => Op::SetValue(SetValue {
             session: words.session(1),
@@ -90,6 +103,22 @@ fn acquire(words: &Words<'_>, by: Acquirer) -> Op {
         value: value(words),
         reclaim: words.plain[0] == "reclaim",
         arrived: words.number("arrived"),
+        any: any_of(words),
+    })
+}
+
+/// The list of a line with more than one lock.
+fn any_of(words: &Words<'_>) -> Option<AnyOf> {
+    let locks = words.plain[2..].iter().map(|name| super::super::lock(name));
+    (locks.len() > 1).then(|| AnyOf::parse(locks.collect()).unwrap())
+}
+
+/// The write of a line with `version=`. Without `text=`, it is a deletion.
+fn checkpoint_write(words: &Words<'_>) -> Option<CheckpointWrite> {
+    let text = words.text("text").map(CheckpointText::parse);
+    Some(CheckpointWrite {
+        version: words.number("version")?,
+        text: text.map(Result::unwrap),
     })
 }
 

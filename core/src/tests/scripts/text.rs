@@ -17,6 +17,7 @@ pub(super) fn repeats(data: &EventData, reply: &Reply) -> bool {
             *grant
                 == Grant {
                     has_replaced: false,
+                    choice: 0,
                     ..*of
                 }
         }
@@ -51,6 +52,8 @@ pub(super) fn needs_event(outcome: &Outcome) -> bool {
         | Outcome::Abandoned(_)
         | Outcome::Ring(_)
         | Outcome::KeysChanged
+        | Outcome::CheckpointSaved { .. }
+        | Outcome::CheckpointDeleted { .. }
         | Outcome::Refused(_) => false,
     }
 }
@@ -84,7 +87,7 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             format!("closed{}", rows.collect::<String>())
         }
         Outcome::Granted(grant) => format!(
-            "{} {}{} fence={} until={}{}",
+            "{} {}{} fence={} until={}{}{}",
             if grant.has_replaced {
                 "reclaimed"
             } else {
@@ -94,7 +97,11 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             lease_mode_text(grant.mode, grant.index),
             grant.fence,
             grant.expires_at.0,
-            hold_text(grant.hold_until)
+            hold_text(grant.hold_until),
+            match grant.choice {
+                0 => String::new(),
+                choice => format!(" choice={choice}"),
+            }
         ),
         Outcome::GrantedAll(all) => all_text(all),
         Outcome::Queued(queued) => format!(
@@ -124,6 +131,8 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
         Outcome::Broken { leases } => format!("broken {leases}"),
         Outcome::Ring(outcome) => ring::outcome(outcome),
         Outcome::KeysChanged => "keys changed".to_string(),
+        Outcome::CheckpointSaved { version } => format!("saved version={version}"),
+        Outcome::CheckpointDeleted { existed } => format!("deleted existed={existed}"),
         Outcome::Refused(refusal) => refusal_text(refusal),
     }
 }
@@ -167,6 +176,10 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Superseded { lock } => format!("refused {lock} superseded"),
         Refusal::Overtaken => "refused overtaken".to_string(),
         Refusal::SessionExists => "refused session_exists".to_string(),
+        Refusal::VersionStale { version } => format!("refused version_stale version={version}"),
+        Refusal::NotExclusive => "refused not_exclusive".to_string(),
+        Refusal::PeriodOnPermits => "refused period_on_permits".to_string(),
+        Refusal::WaitConflict { lock } => format!("refused {lock} wait_conflict"),
         Refusal::Revoked { lock } => format!("refused {lock} revoked"),
         Refusal::KeyChanged { lock } => format!("refused {lock} changed"),
         Refusal::LeaseEnded { lock, fence } => format!("refused lease_ended {lock} fence={fence}"),
@@ -366,6 +379,7 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Renewed(_) => "renewed".to_string(),
         Outcome::Closed { .. } => "closed".to_string(),
         Outcome::Granted(grant) if grant.has_replaced => "reclaimed".to_string(),
+        Outcome::Granted(grant) if grant.choice > 0 => "granted another".to_string(),
         Outcome::Granted(_) => "granted".to_string(),
         Outcome::GrantedAll(_) => "granted all".to_string(),
         Outcome::Queued(_) => "queued".to_string(),
@@ -390,6 +404,12 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Refused(Refusal::Revoked { .. }) => "revoked".to_string(),
         Outcome::Refused(Refusal::SessionExists) => "session_exists".to_string(),
         Outcome::Refused(Refusal::Overtaken) => "overtaken".to_string(),
+        Outcome::CheckpointSaved { .. } => "checkpoint saved".to_string(),
+        Outcome::CheckpointDeleted { .. } => "checkpoint deleted".to_string(),
+        Outcome::Refused(Refusal::VersionStale { .. }) => "version_stale".to_string(),
+        Outcome::Refused(Refusal::NotExclusive) => "not_exclusive".to_string(),
+        Outcome::Refused(Refusal::PeriodOnPermits) => "period_on_permits".to_string(),
+        Outcome::Refused(Refusal::WaitConflict { .. }) => "wait_conflict".to_string(),
         Outcome::Ring(_) => "ring".to_string(),
         Outcome::KeysChanged => "keys changed".to_string(),
         Outcome::Refused(Refusal::InvariantViolated { .. }) => "invariant_violated".to_string(),

@@ -1,0 +1,231 @@
+//! `lockring checkpoint`
+
+use clap::{Args, Subcommand};
+use lockring_client::Client;
+use lockring_client::wire::{self, CheckpointText, CheckpointsQuery, Fence, SessionId};
+
+use super::exit::{Exit, REJECTED};
+use super::options::CallOptions;
+use super::{duration, print};
+
+/// Save, show, list and delete checkpoints
+///
+/// A checkpoint is a text of up to 4 KiB that the holder of an exclusive lock leaves for the next
+/// holder, such as the offset up to which a shard has been processed. It outlives the lease.
+///
+/// `lockring exec` passes the checkpoint to its command in LOCKRING_CHECKPOINT, and `lockring
+/// acquire --json` prints it.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  # In a job that runs under `lockring exec`
+  lockring checkpoint save \"$offset\"
+
+  lockring checkpoint list --prefix shards/
+  lockring checkpoint show shards/7
+  lockring checkpoint delete shards/7")]
+pub(super) struct Checkpoint {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Save the checkpoint of a lock that you hold
+    ///
+    /// Under `lockring exec`, no options are needed. If the command fails with code 5, the
+    /// checkpoint may still be saved, but never after a later save has succeeded.
+    ///
+    /// Exits with code 4 if the lease has ended.
+    Save(Save),
+    /// Delete the checkpoint of a lock that you hold
+    Clear(Holder),
+    /// Print the checkpoint of a lock
+    ///
+    /// Exits with code 4 if the lock has no checkpoint.
+    Show(Named),
+    /// List checkpoints
+    List(List),
+    /// Delete the checkpoint of a lock as an operator, without holding the lock
+    ///
+    /// Exits with code 4 if the checkpoint changes while the command runs. A current holder is not
+    /// notified, and can save a new checkpoint.
+    Delete(Named),
+}
+
+#[derive(Debug, Args)]
+struct Save {
+    /// New checkpoint
+    #[arg(allow_negative_numbers = true)]
+    text: String,
+    #[command(flatten)]
+    holder: Holder,
+}
+
+/// The lease with which to write.
+#[derive(Debug, Args)]
+struct Holder {
+    /// Lock name
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "LOCKRING_LOCK",
+        hide_env_values = true
+    )]
+    lock: String,
+    /// Session that holds the lock
+    #[arg(long, value_name = "ID", value_parser = SessionId::parse)]
+    #[arg(env = "LOCKRING_SESSION", hide_env_values = true)]
+    session: SessionId,
+    /// Fencing token of the lease
+    #[arg(long, value_name = "N", env = "LOCKRING_FENCE", hide_env_values = true)]
+    fence: u64,
+    #[command(flatten)]
+    options: CallOptions,
+}
+
+#[derive(Debug, Args)]
+struct Named {
+    /// Lock name
+    name: String,
+    #[command(flatten)]
+    options: CallOptions,
+}
+
+#[derive(Debug, Args)]
+struct List {
+    /// List only the checkpoints of locks whose names start with this prefix
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Maximum number of checkpoints to list [default: all]
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+    #[command(flatten)]
+    options: CallOptions,
+}
+
+/// Checkpoints per request.
+const PAGE_SIZE: u32 = 1000;
+/// The number of characters of each text that a table shows.
+const SHOWN_CHARACTERS_MAX: usize = 60;
+
+impl Checkpoint {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        match self.command {
+            Command::Save(save) => save.holder.write(Some(parse_text(&save.text)?)).await,
+            Command::Clear(holder) => holder.write(None).await,
+            Command::Show(named) => named.show().await,
+            Command::List(list) => list.run().await,
+            Command::Delete(named) => named.delete().await,
+        }
+    }
+}
+
+/// Validates a checkpoint. As a value parser of clap, this would print the text in its error.
+pub(super) fn parse_text(text: &str) -> Result<CheckpointText, Exit> {
+    let bytes = text.len();
+    CheckpointText::parse(text)
+        .map_err(|error| Exit::usage(format!("the checkpoint {error}, got {bytes} bytes")))
+}
+
+impl Holder {
+    async fn write(self, text: Option<CheckpointText>) -> anyhow::Result<()> {
+        let request = wire::SaveCheckpoint {
+            session: self.session,
+            fence: Fence::claimed(self.fence),
+            // The first rejection reveals the version, without the permission to read.
+            version: 0,
+            delete: text.is_none().then_some(true),
+            text,
+        };
+        let client = self
+            .options
+            .endpoints
+            .or_those_of_exec(self.session)
+            .client()?;
+        let saved = client.save_checkpoint(&self.lock, &request).await?;
+        // Standard output belongs to the job.
+        self.options.print(&saved, |_| Ok(()))
+    }
+}
+
+impl Named {
+    async fn show(self) -> anyhow::Result<()> {
+        let checkpoint = self.options.client()?.get_checkpoint(&self.name).await?;
+        let checkpoint = checkpoint.ok_or_else(|| Exit {
+            code: REJECTED,
+            message: format!("{} has no checkpoint", self.name),
+        })?;
+        self.options
+            .print(&checkpoint, |it| print::verbatim(it.text.as_str()))
+    }
+
+    async fn delete(self) -> anyhow::Result<()> {
+        let client = self.options.client()?;
+        // With a version, a request that arrives late cannot delete a newer checkpoint. No
+        // checkpoint has the version 0, so the rejection reveals the current version.
+        let deleted = match client.admin().delete_checkpoint(&self.name, Some(0)).await {
+            Err(error) if let Some(version) = error.problem().and_then(|it| it.version) => {
+                let admin = client.admin();
+                admin.delete_checkpoint(&self.name, Some(version)).await?
+            }
+            result => result?,
+        };
+        self.options.print(&deleted, |result| {
+            let name = &self.name;
+            if result.deleted {
+                print::line(format_args!("deleted the checkpoint of {name}"))
+            } else {
+                print::line(format_args!("{name} had no checkpoint"))
+            }
+        })
+    }
+}
+
+impl List {
+    async fn run(self) -> anyhow::Result<()> {
+        let limit = self.limit.unwrap_or(usize::MAX);
+        let mut checkpoints = self.fetch(&self.options.client()?, limit).await?;
+        if checkpoints.len() > limit {
+            checkpoints.truncate(limit);
+            print::message("further checkpoints were omitted; raise --limit, or use --prefix");
+        }
+
+        self.options.print(&checkpoints, |checkpoints| {
+            let rows = checkpoints.iter().map(|checkpoint| {
+                [
+                    checkpoint.lock.to_string(),
+                    checkpoint.fence.to_string(),
+                    duration::format(checkpoint.age_ms),
+                    shortened(checkpoint.text.as_str()),
+                ]
+            });
+            print::table("LOCK  FENCE  AGE  CHECKPOINT", rows)
+        })
+    }
+
+    /// Returns all checkpoints, or at least one more than `limit`.
+    async fn fetch(&self, client: &Client, limit: usize) -> anyhow::Result<Vec<wire::Checkpoint>> {
+        let mut checkpoints = Vec::new();
+        let mut query = CheckpointsQuery {
+            prefix: self.prefix.clone(),
+            limit: Some(PAGE_SIZE),
+            ..CheckpointsQuery::default()
+        };
+        loop {
+            let page = client.list_checkpoints(&query).await?;
+            checkpoints.extend(page.checkpoints);
+            query.after = page.next;
+            if query.after.is_none() || checkpoints.len() > limit {
+                return Ok(checkpoints);
+            }
+        }
+    }
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().nth(SHOWN_CHARACTERS_MAX) {
+        Some((end, _)) => print::printable(&text[..end]) + "…",
+        None => print::printable(text),
+    }
+}
