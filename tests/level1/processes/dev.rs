@@ -137,7 +137,8 @@ async fn first_requests_can_take_any_lock_and_save_a_checkpoint() {
             false => api.post("/v1/locks/a/acquire", json!({})).await,
         };
         let lease = granted.unwrap().expect(200).unwrap();
-        let write = json!({"session": lease["session"], "fence": lease["fence"], "version": 0, "text": "1"});
+        let (session, fence) = (&lease["session"], &lease["fence"]);
+        let write = json!({"session": session, "fence": fence, "version": 0, "text": "1"});
         let saved = api.put("/v1/locks/a/checkpoint", write).await;
         saved.unwrap().expect(200).unwrap();
         assert_eq!(dev.end(Signal::INT).await, Some(0));
