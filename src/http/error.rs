@@ -444,6 +444,12 @@ fn limit_reached(name: &str, detail: String) -> ErrorResponse {
 
 /// Builds an `invalid` error with the standard message. `bound` completes "`field` must be …".
 fn must_be(field: &str, value: &str, bound: String) -> ErrorResponse {
+    // A checkpoint can be a secret, and clients log errors.
+    if field == "text" || field.starts_with("checkpoint") {
+        let detail = format!("`{field}` must be {bound}");
+        return invalid(field, "", bound, detail);
+    }
+
     let got = match value {
         "" => "an empty value",
         _ => truncate(value),

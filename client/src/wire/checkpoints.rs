@@ -29,6 +29,7 @@ pub struct SaveCheckpoint {
 /// required.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[serde(expecting = "an object with `version`, and either `text` or `delete`")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CheckpointWrite {
     /// Version to replace. See `SaveCheckpoint`.

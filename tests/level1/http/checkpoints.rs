@@ -140,6 +140,13 @@ async fn text_has_at_most_4096_bytes_and_no_nul() {
         assert_eq!(problem["field"], "text");
         assert!(!problem.to_string().contains("secret"), "{problem}");
     }
+    for write in [json!("secret"), json!({"version": 0, "text": "secret\0"})] {
+        let body = json!({"session": lease.0, "fence": lease.1, "checkpoint": write});
+        let refused = node.post("/v1/locks/l/release", &body.to_string()).await;
+        let problem = refused.problem(422, "invalid");
+        assert!(!problem.to_string().contains("secret"), "{problem}");
+    }
+
     let mut version = 0;
     for text in ["\u{1}".repeat(4096), String::new()] {
         version = save(&node, &lease, version, Some(&text)).await;

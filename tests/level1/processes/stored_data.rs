@@ -14,6 +14,9 @@ use crate::support::calls::Caller;
 use crate::support::{lockring_command, one_node_with, snippets};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Uses the features that the data of an earlier version does not have yet.
+const USE_LEVEL_2: &str = "lockring exec --any held,free -- lockring checkpoint save upgraded
+    lockring checkpoint show free | grep upgraded";
 
 async fn start_node() -> Cluster {
     one_node_with("[snapshots]\nevery_entries = 10\n").await
@@ -98,6 +101,7 @@ async fn data_in_earlier_formats_can_be_opened() {
         check(&cluster).await;
         let history = Caller::of(&cluster).get("/v1/locks/held/history").await;
         assert_eq!(history["events"].as_array().unwrap().len(), 3, "{history}");
+        run(&cluster, &folder, USE_LEVEL_2);
         node.kill().unwrap();
         node.wait().unwrap();
 
