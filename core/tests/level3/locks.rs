@@ -164,6 +164,7 @@ impl State {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         });
 
         let request = Some(request);

@@ -406,6 +406,7 @@ pub(super) async fn acquire(replica: &Replica, session: SessionId, name: &str) -
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     });
     send(replica, op).await.outcome
 }

@@ -88,6 +88,7 @@ fn level_2() -> Vec<Op> {
             value: String::new(),
             reclaim,
             arrived: Some(u64::from(!reclaim)),
+            any: None,
         })
     };
     let opening = |number| {
@@ -100,6 +101,7 @@ fn level_2() -> Vec<Op> {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         })
     };
     vec![
@@ -187,6 +189,7 @@ fn level_1() -> Vec<Op> {
             value: String::new(),
             reclaim: true,
             arrived: None,
+            any: None,
         })
     };
     let (reason, fence) = (Reason::parse("stuck").unwrap(), Some(Fence::claimed(2)));
@@ -220,6 +223,7 @@ fn level_1() -> Vec<Op> {
             lock: lock("a"),
             fence: Some(Fence::claimed(3)),
             once_per_ms: 5,
+            checkpoint: None,
         }),
         // These sessions stay in the sample of the state machine.
         Op::Acquire(Acquire {
@@ -286,6 +290,7 @@ fn acquisitions() -> Vec<Op> {
             value: "10.0.0.1".to_owned(),
             reclaim: false,
             arrived: None,
+            any: None,
         })
     };
 
@@ -307,6 +312,7 @@ fn acquisitions() -> Vec<Op> {
             lock: lock("a"),
             attachment: 9,
             keeps_lease: true,
+            any: None,
         }),
     ]
 }
@@ -332,6 +338,7 @@ fn changes() -> Vec<Op> {
             lock: lock("a"),
             fence,
             once_per_ms: 0,
+            checkpoint: None,
         }),
         Op::Break(Break {
             lock: lock("b"),

@@ -26,6 +26,7 @@ async fn start_period(cluster: &Cluster, once_per_ms: u64) {
         lock: lock("job"),
         fence: granted(leader, session, "job").await.fence,
         once_per_ms,
+        checkpoint: None,
     };
     send(leader, Op::Release(release)).await;
 }

@@ -92,6 +92,7 @@ impl Log {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         })))
     }
 

@@ -7,6 +7,7 @@ use super::raw::{Response, read};
 use super::waits::begin;
 
 const ANY: &str = "/v1/acquire-any";
+const KEY: &str = "c0a8f1d2e3b4a5968778695a4b3c2d1e";
 const WAIT: &str = r#"{"locks":["a","b"],"wait_ms":60000}"#;
 
 async fn any(node: &Node, body: Value) -> Response {
@@ -23,13 +24,13 @@ async fn first_free_lock_is_granted_and_a_retry_gets_the_same() {
     let node = Node::alone().await;
     let (session, fence) = node.hold("c").await;
     let list = r#"{"locks":["c","b","a"]}"#;
-    let first = node.keyed("POST", ANY, "k", list).await.success(200);
+    let first = node.keyed("POST", ANY, KEY, list).await.success(200);
     assert_eq!(first["lock"], "b");
     assert_eq!(node.post(ANY, list).await.success(200)["lock"], "a");
     node.post(ANY, list).await.problem(409, "held");
 
     node.release("c", &session, fence).await.success(200);
-    let again = node.keyed("POST", ANY, "k", list).await.success(200);
+    let again = node.keyed("POST", ANY, KEY, list).await.success(200);
     assert_eq!(
         (&again["lock"], &again["fence"]),
         (&first["lock"], &first["fence"])

@@ -284,6 +284,7 @@ async fn acquire_and_disconnect(node: &Node, by: Acquirer, lock: &str, wait_ms: 
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     };
     disconnect_during(node, Proposer::default(), acquire).await;
 }
@@ -340,6 +341,7 @@ async fn closed_connection_does_not_undo_the_replacement_of_a_lease() {
         value: String::new(),
         reclaim: true,
         arrived: None,
+        any: None,
     };
     // Without an earlier lease, the request is undone like any other.
     let before = node.get("/v1/locks/page").await.revision();
@@ -480,5 +482,6 @@ fn release(session: &str, lock: &str, fence: u64) -> Op {
         lock: LockName::parse(lock).unwrap(),
         fence: Fence::claimed(fence),
         once_per_ms: 0,
+        checkpoint: None,
     })
 }

@@ -125,17 +125,14 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
 
 #[tokio::test]
 async fn first_requests_can_take_any_lock_and_save_a_checkpoint() {
-    for is_any in [true, false] {
+    // Without a list, the write is the first request that needs feature level 2.
+    for (path, body) in [
+        ("/v1/acquire-any", json!({"locks": ["a", "b"]})),
+        ("/v1/locks/a/acquire", json!({})),
+    ] {
         let dev = Dev::start(base_port(), &["--ephemeral", "--nodes", "1"]);
         let api = dev.api(0);
-        // Without a list, the write is the first request that needs feature level 2.
-        let granted = match is_any {
-            true => {
-                api.post("/v1/acquire-any", json!({"locks": ["a", "b"]}))
-                    .await
-            }
-            false => api.post("/v1/locks/a/acquire", json!({})).await,
-        };
+        let granted = api.post(path, body).await;
         let lease = granted.unwrap().expect(200).unwrap();
         let (session, fence) = (&lease["session"], &lease["fence"]);
         let write = json!({"session": session, "fence": fence, "version": 0, "text": "1"});

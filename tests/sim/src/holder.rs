@@ -101,6 +101,7 @@ impl Holder {
                     .map(|lease| lease.fence)
                     .filter(|_| rng.coin()),
                 once_per_ms: 0,
+                checkpoint: None,
             }),
             20..48 => acquire(Acquirer::Session(session), lock(rng), mode(rng), rng),
             48..60 => acquire_all(session, rng),
@@ -258,7 +259,7 @@ impl Behaviour for Holder {
                 false
             }
             Response::Unknown | Response::NoEffect => self.waits.is_none(),
-            Response::Holders(..) | Response::Table(..) => false,
+            Response::Holders(..) | Response::Checkpoint(..) | Response::Table(..) => false,
         };
         if again && self.again.len() < AGAIN_MAX {
             self.again.push(call.request.clone());
@@ -342,6 +343,7 @@ fn acquire(by: Acquirer, lock: LockName, mode: Mode, rng: &mut Rng) -> Op {
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     })
 }
 
@@ -355,6 +357,7 @@ fn reclaim(rng: &mut Rng) -> Op {
         value: String::new(),
         reclaim: true,
         arrived: None,
+        any: None,
     })
 }
 
@@ -379,6 +382,7 @@ fn release(session: SessionId, lease: &Lease) -> Op {
         lock: lease.lock.clone(),
         fence: lease.fence,
         once_per_ms: 0,
+        checkpoint: None,
     })
 }
 

@@ -91,6 +91,7 @@ fn wait(rng: &mut Rng) -> Op {
         value: "x".repeat(VALUE_BYTES_MAX),
         reclaim: false,
         arrived: None,
+        any: None,
     })
 }
 

@@ -417,6 +417,7 @@ fn acquire(number: u128) -> Request {
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     };
     Request::Command(RequestId::from_bits(number), Op::Acquire(acquire))
 }

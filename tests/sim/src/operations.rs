@@ -452,6 +452,7 @@ async fn acquire(replica: &Replica) -> Option<u64> {
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     });
     let command = Command::from(op);
     let within = Duration::from_millis(500);

@@ -96,6 +96,7 @@ fn set_deadlines(world: &mut World, rng: &mut Rng) -> Option<()> {
         lock: name("quiet-job"),
         fence: job.fence,
         once_per_ms: rng.between(10_000, 100_000),
+        checkpoint: None,
     });
     command(world, rng, release)?;
     acquire(world, rng, holder, "quiet", 0)?;
@@ -136,6 +137,7 @@ fn acquire(
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     });
     match command(world, rng, op)? {
         Outcome::Granted(grant) => Some(grant),

@@ -44,12 +44,14 @@ impl Waiter {
                 value: String::new(),
                 reclaim: false,
                 arrived: None,
+                any: None,
             }),
             (Some(session), Some(lease)) => Op::Release(Release {
                 session,
                 lock,
                 fence: lease.fence,
                 once_per_ms: 0,
+                checkpoint: None,
             }),
         }
     }

@@ -18,6 +18,7 @@ fn granted(revision: u64, lock: &str) -> Event {
                 fence: Fence::claimed(revision),
                 expires_at: ClusterTime(0),
                 has_replaced: false,
+                choice: 0,
             },
             owner: Owner::default(),
             waited_ms: 0,

@@ -39,6 +39,7 @@ fn acquire(number: u128, session: u128) -> Request {
         value: String::new(),
         reclaim: false,
         arrived: None,
+        any: None,
     });
     command(number, op)
 }
