@@ -110,7 +110,7 @@ enum Command {
 #[cfg(target_os = "linux")]
 #[derive(Debug, Subcommand)]
 enum ProcessCommand {
-    Exec(exec::Exec),
+    Exec(Box<exec::Exec>),
     Reaper(reaper::Reaper),
     #[command(hide = true)]
     ExecChild(exec::ExecChild),
