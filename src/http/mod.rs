@@ -35,6 +35,8 @@ mod endpoint;
 mod batch;
 mod sessions;
 mod acquire;
+mod acquire_any;
+mod checkpoints;
 mod leases;
 mod locks;
 mod event_views;

@@ -15,11 +15,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lockring_core::{
-    Abandon, Acquire, AcquireAll, Acquirer, Addresses, Break, Close, CloseCause, ClusterTime,
-    Command, EndSession, Entry, Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine,
-    MajorityClock, MemberName, MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release,
-    ReleaseByOwner, Renew, Request, RequestId, Revoke, RingName, RingOp, SessionId, SetValue,
-    SlotRange, Stamp, TokenId, Ttl, Usage, Want, Wants, Weight, codec, level,
+    Abandon, Acquire, AcquireAll, Acquirer, Addresses, AnyOf, Break, CheckpointText,
+    CheckpointWrite, Close, CloseCause, ClusterTime, Command, DeleteCheckpoint, EndSession, Entry,
+    Fence, KeyChange, KeyStep, KeySteps, KeyVersion, Keys, Machine, MajorityClock, MemberName,
+    MemberSlots, Message, Mode, NewSession, Op, Owner, Reason, Release, ReleaseByOwner, Renew,
+    Request, RequestId, Revoke, RingName, RingOp, SaveCheckpoint, SessionId, SetValue, SlotRange,
+    Stamp, TokenId, Ttl, Usage, Want, Wants, Weight, codec, level,
 };
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
@@ -87,6 +88,7 @@ fn level_2() -> Vec<Op> {
             value: String::new(),
             reclaim,
             arrived: Some(u64::from(!reclaim)),
+            any: None,
         })
     };
     let opening = |number| {
@@ -99,6 +101,7 @@ fn level_2() -> Vec<Op> {
             value: String::new(),
             reclaim: false,
             arrived: None,
+            any: None,
         })
     };
     vec![
@@ -115,6 +118,64 @@ fn level_2() -> Vec<Op> {
             open: Some(new_session(10)),
         }),
     ]
+    .into_iter()
+    .chain(lists_and_checkpoints())
+    .collect()
+}
+
+/// Operations of level 2, each of which uses only one addition.
+fn lists_and_checkpoints() -> Vec<Op> {
+    let any = Some(AnyOf::parse(vec![lock("a"), lock("b")]).unwrap());
+    let (session, fence) = (session(8), Fence::claimed(4));
+    let write = CheckpointWrite {
+        version: 0,
+        text: Some(CheckpointText::parse("offset 7").unwrap()),
+    };
+    vec![
+        Op::Acquire(Acquire {
+            by: Acquirer::OneLease(new_session(11)),
+            lock: lock("a"),
+            mode: Mode::Exclusive,
+            wait_ms: 900,
+            max_hold_ms: None,
+            value: String::new(),
+            reclaim: false,
+            arrived: None,
+            any: any.clone(),
+        }),
+        Op::Abandon(Abandon {
+            session,
+            lock: lock("a"),
+            attachment: 1,
+            keeps_lease: true,
+            any,
+        }),
+        Op::SaveCheckpoint(SaveCheckpoint {
+            session,
+            lock: lock("b"),
+            fence,
+            write: write.clone(),
+        }),
+        Op::Release(Release {
+            session,
+            lock: lock("b"),
+            fence,
+            once_per_ms: 0,
+            checkpoint: Some(write.clone()),
+        }),
+        Op::ReleaseByOwner(ReleaseByOwner {
+            token_id: TokenId::default(),
+            owner: Owner::parse("other").unwrap(),
+            lock: lock("b"),
+            fence: Some(fence),
+            once_per_ms: 0,
+            checkpoint: Some(write),
+        }),
+        Op::DeleteCheckpoint(DeleteCheckpoint {
+            lock: lock("b"),
+            version: Some(1),
+        }),
+    ]
 }
 
 fn level_1() -> Vec<Op> {
@@ -128,6 +189,7 @@ fn level_1() -> Vec<Op> {
             value: String::new(),
             reclaim: true,
             arrived: None,
+            any: None,
         })
     };
     let (reason, fence) = (Reason::parse("stuck").unwrap(), Some(Fence::claimed(2)));
@@ -161,6 +223,7 @@ fn level_1() -> Vec<Op> {
             lock: lock("a"),
             fence: Some(Fence::claimed(3)),
             once_per_ms: 5,
+            checkpoint: None,
         }),
         // These sessions stay in the sample of the state machine.
         Op::Acquire(Acquire {
@@ -227,6 +290,7 @@ fn acquisitions() -> Vec<Op> {
             value: "10.0.0.1".to_owned(),
             reclaim: false,
             arrived: None,
+            any: None,
         })
     };
 
@@ -248,6 +312,7 @@ fn acquisitions() -> Vec<Op> {
             lock: lock("a"),
             attachment: 9,
             keeps_lease: true,
+            any: None,
         }),
     ]
 }
@@ -273,6 +338,7 @@ fn changes() -> Vec<Op> {
             lock: lock("a"),
             fence,
             once_per_ms: 0,
+            checkpoint: None,
         }),
         Op::Break(Break {
             lock: lock("b"),
