@@ -17,7 +17,7 @@ type Row = (&'static str, Workload, Metric);
 /// The rows of the main table. In a title, `{floor}` is replaced with the theoretical best result
 /// (see [`floor`]), and `{leases}` with the number of leases.
 #[rustfmt::skip]
-const ROWS: [Row; 16] = {
+const ROWS: [Row; 18] = {
     use {Metric::*, Workload::*};
     [
         ("1 client: median acquire, ms", Clients1, Latency),
@@ -30,6 +30,8 @@ const ROWS: [Row; 16] = {
         ("1 client: server CPU, s per 1,000 operations", Clients1, ServerCpu),
         ("16 clients want one lock: grants/s", HotLock, Grants),
         ("64 clients: linearizable reads/s", Reads, Throughput),
+        ("256 clients: checkpoints/s", Checkpoints, Throughput),
+        ("256 tasks with one client: checkpoints/s", SharedCheckpoints, Throughput),
         ("Zones, 100 acquires/s: median, ms (floor: {floor})", ZonesPaced, Latency),
         ("Zones, 256 clients: operations/s (floor: {floor})", Zones256, Throughput),
         ("Regions, 100 acquires/s: median, ms (floor: {floor})", RegionsPaced, Latency),

@@ -49,6 +49,10 @@ pub(crate) enum Workload {
     HotLock,
     /// 64 clients look up the holder of a lock
     Reads,
+    /// Each of 256 clients holds a lock, and repeatedly saves a checkpoint
+    Checkpoints,
+    /// Like checkpoints, but with 256 tasks that share one client
+    SharedCheckpoints,
     /// 100 acquire requests per second arrive at random times, with 2 ms added to each round trip
     /// between nodes
     ZonesPaced,
@@ -99,7 +103,7 @@ impl Workload {
             Self::Clients64 | Self::Spread64 | Self::Reads => 64,
             Self::Leases | Self::ZonesPaced | Self::RegionsPaced => 100,
             Self::Clients256 | Self::Spread256 | Self::SharedClient => 256,
-            Self::Zones256 | Self::Regions256 => 256,
+            Self::Zones256 | Self::Regions256 | Self::Checkpoints | Self::SharedCheckpoints => 256,
         }
     }
 
@@ -141,7 +145,7 @@ impl Workload {
     pub(crate) fn is_supported_by(self, system: System) -> bool {
         match system {
             System::Lockring | System::Etcd => true,
-            _ if !self.round_trip().is_zero() => false,
+            _ if !self.round_trip().is_zero() || self.work() == Work::Saves => false,
             System::ZooKeeper => true,
             // Redlock has no leader, and does not define how to read who holds a lock.
             System::Redlock => !self.is_spread() && !matches!(self, Self::Reads | Self::Failover),
@@ -170,7 +174,7 @@ impl Workload {
                 .context("cannot connect")
         };
         match self {
-            Self::SharedClient => {
+            Self::SharedClient | Self::SharedCheckpoints => {
                 let tasks = cluster.shared_clients(self.clients()).await?;
                 self.repeat(tasks, servers, scale).await
             }
@@ -185,6 +189,15 @@ impl Workload {
         }
     }
 
+    fn work(self) -> Work {
+        match self {
+            Self::HotLock => Work::HotLock,
+            Self::Reads => Work::Reads,
+            Self::Checkpoints | Self::SharedCheckpoints => Work::Saves,
+            _ => Work::OwnLocks,
+        }
+    }
+
     /// Runs a closed-loop workload: each client repeats its operations until the measurement ends.
     async fn repeat(
         self,
@@ -192,12 +205,7 @@ impl Workload {
         servers: &Servers,
         scale: Scale,
     ) -> Result<Figures> {
-        let work = match self {
-            Self::HotLock => Work::HotLock,
-            Self::Reads => Work::Reads,
-            _ => Work::OwnLocks,
-        };
-        let prefix = format!("{self:?}-");
+        let (work, prefix) = (self.work(), format!("{self:?}-"));
         lockring_load::measure(clients, work, &prefix, &servers.pids, scale.measured).await
     }
 }

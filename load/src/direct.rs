@@ -19,6 +19,9 @@ pub struct DirectClient {
     session: SessionId,
     /// The release path and the fencing token of the lock that the client currently holds.
     held: Option<(String, u64)>,
+    /// The version of the checkpoint that the client saved last. Only one lock, which must have had
+    /// no checkpoint, can be used for saving.
+    version: u64,
 }
 
 /// Connects to the leader if it is listed in `nodes`, and otherwise to the first node that responds
@@ -73,6 +76,7 @@ impl DirectClient {
             connection,
             session: opened.session,
             held: None,
+            version: 0,
         })
     }
 
@@ -110,6 +114,26 @@ impl Client for DirectClient {
 
     async fn read(&mut self, lock: &str) -> Result<()> {
         check(&self.connection.call(Call::get(&route::lock(lock))).await?)
+    }
+
+    async fn save(&mut self, lock: &str, text: &str) -> Result<()> {
+        let (_, fence) = self.held.as_ref().context("no lock is held")?;
+        let body = serde_json::to_vec(&wire::SaveCheckpoint {
+            session: self.session,
+            fence: wire::Fence::claimed(*fence),
+            version: self.version,
+            text: Some(wire::CheckpointText::parse(text)?),
+            delete: None,
+        })?;
+        let path = route::checkpoint(lock);
+        let call = Call {
+            method: Method::Put,
+            ..post(&path, &body)
+        };
+        let response = self.connection.call(call).await?;
+        check(&response)?;
+        self.version = serde_json::from_slice::<wire::CheckpointSaved>(response.body)?.version;
+        Ok(())
     }
 }
 

@@ -38,6 +38,11 @@ pub trait Client: 'static {
 
     /// Reads the holder of a lock. The read must not return stale data.
     async fn read(&mut self, lock: &str) -> Result<()>;
+
+    /// Stores `text` durably, if the client still holds `lock`, which it has acquired last.
+    async fn save(&mut self, lock: &str, text: &str) -> Result<()> {
+        anyhow::bail!("this client cannot save {text:?} for {lock}")
+    }
 }
 
 /// The workload that the clients run in a loop.
@@ -49,6 +54,8 @@ pub enum Work {
     HotLock,
     /// Each client acquires its own lock once, and then repeatedly reads the lock's holder.
     Reads,
+    /// Each client acquires its own lock once, and then repeatedly saves a checkpoint.
+    Saves,
 }
 
 /// Runs a workload for `duration` after a warm-up, and returns the results.
@@ -72,7 +79,7 @@ pub async fn measure(
     for (index, client) in clients.into_iter().enumerate() {
         let lock = match work {
             Work::HotLock => format!("{prefix}hot"),
-            Work::OwnLocks | Work::Reads => format!("{prefix}{index}"),
+            Work::OwnLocks | Work::Reads | Work::Saves => format!("{prefix}{index}"),
         };
         tasks.spawn_local(repeat(client, work, lock, Rc::clone(&tally)));
     }
@@ -97,18 +104,20 @@ pub async fn measure(
 }
 
 async fn repeat(mut client: impl Client, work: Work, lock: String, tally: Rc<Tally>) -> Result<()> {
-    if work == Work::Reads {
+    let keeps_lock = matches!(work, Work::Reads | Work::Saves);
+    if keeps_lock {
         client.acquire(&lock).await?;
     }
     while !tally.is_over() {
         let started = Instant::now();
         match work {
             Work::Reads => client.read(&lock).await?,
+            Work::Saves => client.save(&lock, &tally.operations().to_string()).await?,
             Work::HotLock => client.wait(&lock).await?,
             Work::OwnLocks => client.acquire(&lock).await?,
         }
         tally.record(started);
-        if work != Work::Reads {
+        if !keeps_lock {
             client.release().await?;
             tally.count();
         }

@@ -9,6 +9,7 @@ use super::any::{AnyOptions, NONE_AVAILABLE};
 use super::exit::Exit;
 use super::mode::{self, ModeOptions};
 use super::options::CallOptions;
+use super::suggestion::Suggestion;
 use super::waiting::{WaitReport, interruptible};
 use super::{duration, print};
 
@@ -131,12 +132,12 @@ impl Acquire {
         let name = granted.lock.as_str();
         let session = granted.session;
         let fence = granted.fence;
-        let holder = match self.owner.as_ref().filter(|_| self.reclaim) {
-            Some(owner) => format!("--owner {}", print::shell_word(owner.as_str())),
-            None => format!("--session {session}"),
+        let release = Suggestion::new("release", &self.options.endpoints);
+        let release = match self.owner.as_ref().filter(|_| self.reclaim) {
+            Some(owner) => release.option("owner", owner),
+            None => release.option("session", session),
         };
-        let word = print::shell_word(name);
-        let advice = format!("To release it: lockring release {word} {holder} --fence {fence}");
+        let advice = format!("To release it: {}", release.option("fence", fence).on(name));
 
         let printed = self.options.print(&granted, |granted| {
             let row = [

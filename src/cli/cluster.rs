@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::exit::{Exit, UNAVAILABLE};
 use super::options::CallOptions;
+use super::suggestion::Suggestion;
 use super::{duration, print};
 
 /// How many times `status` polls all nodes for a leader before it reports that there is none.
@@ -398,8 +399,11 @@ async fn add_node(node: &AddNode, options: &CallOptions) -> anyhow::Result<()> {
     {
         print::message(format_args!(
             "warning: no node responds at {}, which is the address that clients will use. To \
-             correct the address, run `lockring cluster replace {id} --api URL`",
-            node.api
+             correct the address, run `{}`",
+            node.api,
+            Suggestion::new("cluster replace", &options.endpoints)
+                .option("api", "URL")
+                .on(id)
         ));
     }
     Ok(())
@@ -411,9 +415,9 @@ impl Add {
         require_leader(&cluster)?;
         if find(&cluster, self.id).is_some() {
             let message = format!(
-                "node {0} is already a member; if it lost its data directory, use \
-                 `lockring cluster replace {0}`",
-                self.id
+                "node {} is already a member; if it lost its data directory, use `{}`",
+                self.id,
+                Suggestion::new("cluster replace", &self.options.endpoints).on(self.id)
             );
             return Err(Exit::usage(message).into());
         }
@@ -433,9 +437,10 @@ impl Replace {
         require_leader(&cluster)?;
         let Some(node) = find(&cluster, self.id) else {
             let message = format!(
-                "node {0} is not a member. To add it, or to finish an interrupted replacement, use \
-                 `lockring cluster add {0} API_URL PEER_HOST:PORT`",
-                self.id
+                "node {} is not a member. To add it, or to finish an interrupted replacement, use \
+                 `{} API_URL PEER_HOST:PORT`",
+                self.id,
+                Suggestion::new("cluster add", &self.options.endpoints).on(self.id)
             );
             return Err(Exit::usage(message).into());
         };

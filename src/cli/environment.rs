@@ -19,6 +19,8 @@ use crate::program::this_program;
 pub(super) fn restart_unless_clean(command: &Command) -> io::Result<()> {
     let changes: Vec<_> = env::vars_os()
         .filter(|(name, _)| name.as_encoded_bytes().starts_with(b"OTEL_") || reads(command, name))
+        // `exec` sets this to the name of its lock, in which whitespace is significant.
+        .filter(|(name, _)| name != "LOCKRING_LOCK")
         .filter_map(|(name, value)| {
             let cleaned = text::clean_os(value.clone());
             (cleaned != value).then_some((name, cleaned))

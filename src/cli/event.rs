@@ -1,6 +1,6 @@
 //! Formats events for `lockring history` and `lockring watch`.
 
-use lockring_client::wire::{Event, Gap};
+use lockring_client::wire::{Event, Gap, LeaseEndCause};
 
 use super::{mode, timestamp};
 
@@ -13,13 +13,21 @@ pub(super) fn row(event: &Event) -> [String; 7] {
         .map(|mode| mode::format_with_index(mode, event.index));
     [
         timestamp::format(event.wall_ms),
-        event.event.to_string(),
+        kind(event),
         fence.unwrap_or_default(),
         mode.unwrap_or_default(),
         owner.unwrap_or_default(),
         event.session.clone().unwrap_or_default(),
         cause(event),
     ]
+}
+
+/// The API reports a reclaim as `changed`, which would tell a reader nothing.
+fn kind(event: &Event) -> String {
+    match event.cause {
+        Some(LeaseEndCause::Reclaimed) => "reclaimed".to_owned(),
+        _ => event.event.to_string(),
+    }
 }
 
 fn cause(event: &Event) -> String {

@@ -34,6 +34,7 @@ mod revoke;
 mod ring;
 mod serve;
 mod session;
+mod suggestion;
 mod top;
 mod waiting;
 mod watch;

@@ -143,14 +143,17 @@ impl Endpoints {
         Ok((EXEC_CONNECTION, serde_json::to_string(&own)?))
     }
 
+    /// Returns the options of a command line that has no connection options.
+    pub(super) fn of_environment() -> Option<Self> {
+        let command = Self::augment_args(clap::Command::default());
+        Self::from_arg_matches(&command.try_get_matches_from([""]).ok()?).ok()
+    }
+
     /// Returns the options of the enclosing `exec` if `session` is its session, unless the command
     /// line has connection options.
     pub(super) fn or_those_of_exec(&self, session: SessionId) -> Self {
         let of_exec = || {
-            let no_arguments = Self::augment_args(clap::Command::default())
-                .try_get_matches_from([""])
-                .ok()?;
-            let is_default = Self::from_arg_matches(&no_arguments).ok()? == *self;
+            let is_default = Self::of_environment()? == *self;
             let is_own = std::env::var("LOCKRING_SESSION").ok()? == session.to_string();
             let options = serde_json::from_str(&std::env::var(EXEC_CONNECTION).ok()?).ok()?;
             (is_default && is_own).then_some(options)

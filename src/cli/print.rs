@@ -3,12 +3,15 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use unicode_bidi::BidiInfo;
+use unicode_width::UnicodeWidthStr;
 
 use super::exit::Exit;
 
@@ -99,10 +102,28 @@ pub(super) fn show_why_waiting() {
         .try_init();
 }
 
-/// Replaces control characters. Text from another client could otherwise send escape sequences to
-/// the terminal.
+/// Replaces the characters with which text from another client could send escape sequences to the
+/// terminal, start a new line, or reverse the text that follows it.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
+    let affects_layout = |c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.replace(|c: char| c.is_control() || affects_layout(c), "\u{fffd}")
+}
+
+/// Makes `text` printable, and pads it to `width` columns.
+pub(super) fn cell(text: &str, width: usize) -> String {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+    format_cell(text, width, *IS_TERMINAL)
+}
+
+/// A terminal would swap right-to-left text with neighboring numbers and right-to-left cells,
+/// unless the text is isolated. A program that reads the output gets the text without the marks.
+fn format_cell(text: &str, width: usize, is_for_terminal: bool) -> String {
+    let text = printable(text);
+    let padding = " ".repeat(width.saturating_sub(text.width()));
+    if is_for_terminal && BidiInfo::new(&text, None).has_rtl() {
+        return format!("\u{2068}{text}\u{2069}{padding}");
+    }
+    text + &padding
 }
 
 /// Prints another client's text unchanged, except for the control characters that a terminal would
@@ -125,15 +146,29 @@ pub(super) fn table<const N: usize>(
     let header: [String; N] = std::array::from_fn(title);
     let rows: Vec<_> = std::iter::once(header).chain(rows).collect();
 
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let width = |column: usize| rows.iter().map(|row| printable(&row[column]).width()).max();
     let widths: [_; N] = std::array::from_fn(|column| width(column).unwrap_or_default());
 
     let format_row = |row: &[String; N]| {
         let mut text = String::new();
-        for (cell, width) in row.iter().zip(widths) {
-            text += &format!("{cell:<width$}  ");
+        for (content, width) in row.iter().zip(widths) {
+            text += &cell(content, width + 2);
         }
         text.trim_end().to_owned()
     };
     line(rows.iter().map(format_row).collect::<Vec<_>>().join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cell_cannot_affect_its_neighbors() {
+        assert_eq!(format_cell("a\u{202e}b", 4, false), "a\u{fffd}b ");
+        assert_eq!(format_cell("שלום", 5, true), "\u{2068}שלום\u{2069} ");
+        assert_eq!(format_cell("שלום", 5, false), "שלום ");
+        assert_eq!(format_cell("東京", 5, true), "東京 ");
+        assert_eq!(format_cell("e\u{301}", 2, true), "e\u{301} ");
+    }
 }

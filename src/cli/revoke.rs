@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use lockring_client::Client;
 use lockring_client::wire::{Fence, Reason};
 
 use super::options::CallOptions;
+use super::suggestion::Suggestion;
 use super::{duration, print};
 
 /// Ask the holders of a lock to release it
@@ -82,14 +84,16 @@ impl RevokeRequest {
         let within = duration::format(revoking.deadline_in_ms);
         print::line(format_args!("{requested_message} within {within}"))?;
         if revoking.deadline_in_ms > duration::to_ms(self.within) {
-            let name = print::shell_word(name);
-            let fence = self.fence.map_or("FENCE".into(), |fence| fence.to_string());
-            print::message(format_args!(
+            print::message(
                 "The deadline is later than requested, because an unreachable holder may keep \
-                 using the lock until then. To end the lease immediately, run `lockring break \
-                 {name} --fence {fence} --reason REASON`, at the risk that two clients use the \
-                 lock at the same time."
-            ));
+                 using the lock until then. `lockring break` ends a lease immediately, at the risk \
+                 that two clients use the lock at the same time.",
+            );
+            for fence in self.revoked_leases(&client, name).await {
+                let command = Suggestion::new("break", &self.options.endpoints);
+                let command = command.option("fence", fence).option("reason", reason);
+                print::message(format_args!("  {}", command.on(name)));
+            }
         }
         if revoking.without_expiry > 0 {
             print::message(format_args!(
@@ -99,5 +103,16 @@ impl RevokeRequest {
             ));
         }
         Ok(())
+    }
+
+    /// Returns the fencing tokens of the revoked leases, or none if the lock cannot be read.
+    async fn revoked_leases(&self, client: &Client, name: &str) -> Vec<Fence> {
+        if let Some(fence) = self.fence {
+            return vec![Fence::claimed(fence)];
+        }
+        let lock = client.get_lock(name).await;
+        let holders = lock.into_iter().flat_map(|lock| lock.holders);
+        let revoked = holders.filter(|holder| holder.revoked.is_some());
+        revoked.map(|holder| holder.fence).collect()
     }
 }

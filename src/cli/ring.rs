@@ -11,6 +11,7 @@ use lockring_core::SLOTS;
 use super::exit::{Exit, REJECTED, UNAVAILABLE};
 use super::options::CallOptions;
 use super::print;
+use super::suggestion::Suggestion;
 
 /// Inspect hash rings and drain their members
 ///
@@ -243,9 +244,10 @@ impl Member {
             .admin()
             .drain_member(&self.ring, &self.member, &DrainMember::default())
             .await?;
+        let watch = Suggestion::new("ring watch", &self.options.endpoints).on(&self.ring);
         let text = format!(
-            "draining, ring epoch {}; `lockring ring watch {}` shows the progress",
-            changed.epoch, self.ring
+            "draining, ring epoch {}; `{watch}` shows the progress",
+            changed.epoch
         );
         self.options.print(&changed, |_| print::line(text))
     }

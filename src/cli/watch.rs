@@ -78,15 +78,15 @@ impl Watch {
             Notice::Event(event) => {
                 let [time, kind, fence, mode, owner, session, cause] = event::row(event);
                 let lock = event.lock.as_ref().map_or("-", LockName::as_str);
-                let owner = format!("{owner} ({session})");
+                let (lock, cause) = (print::cell(lock, 20), print::cell(&cause, 0));
+                let owner = format!("{} ({session})", print::cell(&owner, 0));
                 let owner = owner.trim_start();
                 let fence = match event.fence {
                     Some(_) => format!("fence {fence}"),
                     None => String::new(),
                 };
-                let text = format!(
-                    "{time}  {kind:<16}  {lock:<20}  {fence:<19}  {mode:<9}  {owner}  {cause}"
-                );
+                let text =
+                    format!("{time}  {kind:<16}  {lock}  {fence:<19}  {mode:<9}  {owner}  {cause}");
                 print::line(text.trim_end())
             }
             _ => Ok(()),

@@ -46,7 +46,9 @@ impl Why {
             print::json(&why)
         } else {
             // The first sentence states the cause, and the details are indented below it.
-            print::line(why.explanation.join("\n  "))
+            print::line(
+                Vec::from_iter(why.explanation.iter().map(|s| print::printable(s))).join("\n  "),
+            )
         }
     }
 }

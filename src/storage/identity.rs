@@ -117,9 +117,10 @@ pub enum IdentityError {
         "data directory {dir} has the format of an earlier version of lockring. To migrate the \
          cluster, stop all nodes, and run `lockring recover` on only one of them, the one with the \
          latest data. If another node has been migrated, erase this directory instead. \
-         `lockring recover --data-dir {dir}` shows how recent it is, and then asks to continue; \
+         `lockring recover --data-dir={word}` shows how recent it is, and then asks to continue; \
          see docs/operations/upgrades.md",
-        dir = dir.display()
+        dir = dir.display(),
+        word = shlex::try_quote(&dir.to_string_lossy()).unwrap_or_default()
     )]
     EarlierFormat {
         /// The data directory.

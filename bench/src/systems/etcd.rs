@@ -117,6 +117,8 @@ pub(crate) struct Task {
     lease: i64,
     /// The key of the lock that was acquired last.
     key: Vec<u8>,
+    /// The revision at which `acquire` created that key.
+    revision: i64,
 }
 
 impl Task {
@@ -128,6 +130,7 @@ impl Task {
             client,
             lease: lease.id(),
             key: Vec::new(),
+            revision: 0,
         })
     }
 }
@@ -141,6 +144,7 @@ impl Client for Task {
         let response = self.client.txn(transaction).await?;
         ensure!(response.succeeded(), "{lock} is held by another client");
         self.key = lock.into();
+        self.revision = response.header().context("no header")?.revision();
         Ok(())
     }
 
@@ -160,6 +164,15 @@ impl Client for Task {
     async fn read(&mut self, lock: &str) -> Result<()> {
         let response = self.client.get(lock, None).await?;
         ensure!(response.kvs().len() == 1, "{lock} is not held");
+        Ok(())
+    }
+
+    async fn save(&mut self, lock: &str, text: &str) -> Result<()> {
+        let is_holder = Compare::create_revision(lock, CompareOp::Equal, self.revision);
+        let put = TxnOp::put(format!("{lock}/checkpoint"), text, None);
+        let transaction = Txn::new().when([is_holder]).and_then([put]);
+        let response = self.client.txn(transaction).await?;
+        ensure!(response.succeeded(), "{lock} was lost");
         Ok(())
     }
 }

@@ -182,4 +182,9 @@ impl Client for SharedTask {
         self.client.get_lock(lock).await?;
         Ok(())
     }
+
+    async fn save(&mut self, _: &str, text: &str) -> Result<()> {
+        let guard = self.held.as_ref().context("no lock is held")?;
+        Ok(guard.save(text).await?)
+    }
 }
