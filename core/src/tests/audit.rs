@@ -369,7 +369,11 @@ fn audit_finds_waiters_of_a_list_that_differ() {
             ),
         );
         let ticket = m.locks.wait_of(id, &lock("db")).unwrap().1.ticket;
-        m.locks.waiter_mut(&lock("db"), ticket).unwrap().attachment += 1;
+        m.locks
+            .waiter_mut(&lock("db"), ticket)
+            .unwrap()
+            .spec
+            .max_hold_ms = Some(1);
     });
     assert!(found.contains("I17"), "{found}");
 }
