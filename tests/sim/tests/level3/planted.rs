@@ -69,12 +69,12 @@ fn finds_an_index_that_is_in_use() {
 
 #[test]
 fn finds_a_checkpoint_that_ignores_the_fence() {
-    finds("unfenced-checkpoint", 0, &["no-lost-increments"]);
+    finds("unfenced-checkpoint", 1, &["no-lost-increments"]);
 }
 
 #[test]
 fn finds_a_granted_request_that_stays_in_another_queue() {
-    finds("stays-in-other-queue", 0, &["one-of-list"]);
+    finds("stays-in-other-queue", 1, &["one-of-list"]);
 }
 
 #[test]
