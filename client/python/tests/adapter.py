@@ -44,13 +44,21 @@ def failure(error: BaseException) -> Fields:
         return {"held": True, "delay_cause": error.delay_cause, "retry_after_ms": left_ms}
     if isinstance(error, (CancelledError, asyncio.CancelledError)):
         return {"cancelled": True}
-    return {"error": str(error)}
+    return {"error": str(error), "is_lost": isinstance(error, LockLost)}
+
+
+def describe(lease: Lease) -> Fields:
+    fields = {"lock": lease.name, "fence": lease.fence, "index": lease.index}
+    return {**fields, "checkpoint": lease.checkpoint}
 
 
 def create(command: Fields) -> Lock:
     times = {name[:-3]: ms / 1000 for name, ms in command.items() if name.endswith("_ms")}
     if command["do"] == "campaign":
         lock = client.campaign(command["name"], command.get("value", ""), **times)
+    elif "alternatives" in command:
+        names = [command["name"], *command["alternatives"]]
+        lock = client.lock_any(names, timeout=times.pop("wait", None), **times)
     else:
         lock = client.lock(
             command["name"],
@@ -162,11 +170,11 @@ def run(do: str, of: int, command: Fields) -> Fields:
                 del waits[number]
         report(number, lease, "lost", "why")
         report(number, lease, "revoked", "reason")
-        return {"fence": lease.fence, "index": lease.index}
+        return describe(lease)
     if do == "count":
         return count(command)
     if do == "state":
-        return {"valid": leases[of].is_valid(), "fence": leases[of].fence}
+        return {"valid": leases[of].is_valid(), **describe(leases[of])}
 
     if do == "cancel":
         if waiting := waits.get(of):
@@ -179,6 +187,12 @@ def run(do: str, of: int, command: Fields) -> Fields:
         gc.collect()
     elif do == "complete":
         leases[of].complete(command["period_ms"] / 1000)
+    elif do == "save":
+        leases[of].save(command["text"])
+    elif do == "clear":
+        leases[of].clear_checkpoint()
+    elif do == "finish":
+        leases[of].save_and_release(command["text"])
     elif do == "observe":
         for leader in client.observe(command["name"]):
             if (leader.value if leader else "") == command["value"]:
@@ -217,7 +231,7 @@ async def hold(
         with borrow(command) as lock:
             async with lock as lease:
                 leases[number] = lease
-                granted.set_result({"fence": lease.fence, "index": lease.index})
+                granted.set_result(describe(lease))
                 report(number, lease, "revoked", "reason")
                 if (period_ms := (await asyncio.shield(end)).get("period_ms")) is not None:
                     await asyncio.to_thread(lease.complete, period_ms / 1000)
@@ -252,6 +266,12 @@ async def run_async(do: str, of: int, command: Fields) -> Fields:
             return await asyncio.to_thread(run, do, of, command)
         end.set_result(command)
         await task
+    elif do == "save":
+        await leases[of].asave(command["text"])
+    elif do == "clear":
+        await leases[of].aclear_checkpoint()
+    elif do == "finish":
+        await leases[of].asave_and_release(command["text"])
     elif do == "drop":
         # A task that is no longer needed is cancelled.
         task.cancel()

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, Optional
+from typing import Any, Callable, NamedTuple, Optional
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
@@ -33,6 +33,7 @@ from ._background import (
     create_task,
     log,
 )
+from ._checkpoint import Checkpoint
 from ._clock import boot_time
 from ._cluster import Deadline, Operation, Response
 from ._durations import milliseconds
@@ -82,9 +83,11 @@ class LockOptions(NamedTuple):
     owner: Optional[str]
     value: str
     is_campaign: bool = False
+    #: Whether to acquire only one of `names`.
+    is_any: bool = False
 
     def __str__(self) -> str:
-        return "the lock " + " with ".join(map(repr, self.names))
+        return "the lock " + (" or " if self.is_any else " with ").join(map(repr, self.names))
 
 
 def path_of(name: str) -> str:
@@ -190,10 +193,11 @@ class Acquisition:
         """Waits until no other `with` block is using the same lock object."""
         if self._mutex is None:
             return
-        if self.options.mode != "exclusive" and not self._mutex.available:
+        if (self.options.mode != "exclusive" or self.options.is_any) and not self._mutex.available:
+            method = "lock_any" if self.options.is_any else "lock"
             raise Error(
                 f"{self.options} is already in use by a `with` block; "
-                "call lock() once for each block"
+                f"call {method}() once for each block"
             )
         acquiring = self._wait_for_mutex(self._mutex, wait_end)
         if self._mutex.available:
@@ -292,6 +296,9 @@ class Acquisition:
             session.is_held = session.was_held = True
             self.fences = session.fences
             self.indexes = session.indexes
+            self.checkpoints = session.checkpoints
+            if self.options.is_any:
+                self.options = self.options._replace(names=tuple(session.fences))
             self.lost = session.lost
             self.revoked = session.revoked
             lost = session.lost
@@ -307,6 +314,8 @@ class Acquisition:
     async def _acquire_all(self, session: Session, wait_end: float) -> None:
         names = self.options.names
         mode = self.options.mode
+        if self.options.is_any:
+            return await self._acquire_one(session, wait_end, None, {"locks": names})
         # `POST /v1/acquire` takes all locks in one request, but it cannot wait or set a value.
         if len(names) > 1 and not self.options.value:
             locks = [{"lock": name, "mode": mode} for name in names]
@@ -315,13 +324,24 @@ class Acquisition:
                 return session.add(granted["leases"])
         # All clients acquire locks in name order, which prevents deadlocks between them.
         for name in sorted(names):
-            wait = min(max(0.0, wait_end - time.monotonic()), _WAIT_MAX)
-            body = {"mode": mode, "value": self.options.value, "wait_ms": math.ceil(wait * 1000)}
-            path = f"{path_of(name)}/acquire"
-            session.add([await self._request(session, path, body, wait, name)])
+            await self._acquire_one(session, wait_end, name, {"mode": mode})
+
+    async def _acquire_one(
+        self, session: Session, wait_end: float, name: Optional[str], body: dict[str, Any]
+    ) -> None:
+        """Acquires the lock `name`, or if that is `None`, one of the locks that `body` lists."""
+        wait = min(max(0.0, wait_end - time.monotonic()), _WAIT_MAX)
+        body |= {"value": self.options.value, "wait_ms": math.ceil(wait * 1000)}
+        path = "/v1/acquire-any" if name is None else f"{path_of(name)}/acquire"
+        session.add([await self._request(session, path, body, wait, name)])
 
     async def _request(
-        self, session: Session, path: str, body: dict[str, Any], wait: float = 0.0, name: str = ""
+        self,
+        session: Session,
+        path: str,
+        body: dict[str, Any],
+        wait: float = 0.0,
+        name: Optional[str] = None,
     ) -> dict[str, Any]:
         """Sends an acquire request, which opens the session unless that is open.
 
@@ -420,6 +440,8 @@ class Acquisition:
         This is not an error, because a thread in a pool can acquire locks on behalf of many
         callers.
         """
+        if self.options.is_any:  # The holder of one resource may wait for a second one.
+            return
         for name in self.options.names:
             other = _granted.get((*self._thread, name))
             if other is None or (self._task and other._task and self._task != other._task):
@@ -439,7 +461,7 @@ class Acquisition:
         """Logs who holds the lock, which helps to diagnose deadlocks between clients."""
         if not LOGGER.isEnabledFor(logging.INFO):
             return
-        for name in self.options.names:
+        for name in self.options.names[: 1 if self.options.is_any else None]:
             try:
                 lock = (await self.sessions.cluster.call("GET", path_of(name))).body
                 holders = [holder["owner"] or "?" for holder in lock["holders"]]
@@ -487,16 +509,19 @@ class Acquisition:
         Returns a `Call` that completes when the cluster has acknowledged the release, or `None` if
         the caller must not block. Canceling the `Call` does not cancel the release.
         """
+        self._check_not_ended()
+        left = self.remaining()
+        self.has_ended = True
+        call_soon(lambda: self._start_release(left, once_per_ms))
+        return Call(self._confirm_release(left)) if can_wait() else None
+
+    def _check_not_ended(self) -> None:
         if self.sessions.process != os.getpid():
             raise LockLost(
                 f"{self.options} is held by the parent process and is not inherited across a fork"
             )
         if self.has_ended:
             raise self.loss() if self.lost.is_set() else LockLost(f"{self.options} was released")
-        left = self.remaining()
-        self.has_ended = True
-        call_soon(lambda: self._start_release(left, once_per_ms))
-        return Call(self._confirm_release(left)) if can_wait() else None
 
     def _start_release(self, left: float, once_per_ms: Optional[int]) -> None:
         session = self._session
@@ -550,6 +575,87 @@ class Acquisition:
             )
         if not self._releasing.result():
             raise self.loss()
+
+    async def save(self, name: str, text: Optional[str]) -> None:
+        """Writes the checkpoint of a lock, or deletes it if `text` is `None`."""
+        session = self._session_for_write(name)
+
+        def request(change: dict[str, Any]) -> Operation:
+            self._check_not_ended()
+            if not session.is_live_or_mark_lost():
+                raise self.loss()
+            body = {"session": session.id, "fence": self.fences[name], **change}
+            return Operation("PUT", f"{path_of(name)}/checkpoint", body, once=True)
+
+        if not await cancel_on(self.lost, self._write(session, name, text, request)):
+            raise self.loss()
+
+    async def save_and_release(self, text: str) -> None:
+        """Releases the lock with a last write. Canceling the call does not cancel the release."""
+        [name, *others] = self.options.names
+        if others:
+            raise Error(f"{self.options} has multiple checkpoints; call save() and then release()")
+        session = self._session_for_write(name)
+        if session.releasing:
+            raise LockLost(f"{self.options} is being released")
+        if not session.is_live_or_mark_lost():
+            self._end(session)
+            return await self._confirm_release(0.0)
+
+        session.is_held = False
+        session.releasing = create_detached_task(self._release_with(session, name, text))
+        if not await asyncio.shield(session.releasing):
+            raise self.loss()
+
+    async def _release_with(self, session: Session, name: str, text: str) -> bool:
+        operations: list[Operation] = []
+
+        def request(change: dict[str, Any]) -> Operation:
+            body = {"session": session.id, "fence": self.fences[name], "checkpoint": change}
+            operations.append(Operation("POST", f"{path_of(name)}/release", body, once=True))
+            return operations[-1]
+
+        try:
+            return await self._write(session, name, text, request)
+        finally:
+            session.releasing = None
+            # The handle stays valid only if no attempt can have released the lock.
+            if session.is_live_or_mark_lost() and not operations[-1].doubts:
+                session.is_held = True
+            else:
+                session.fences.clear()
+                self._end(session)
+
+    def _end(self, session: Session) -> None:
+        self.has_ended = True
+        self._releasing = session.close()
+
+    def _session_for_write(self, name: str) -> Session:
+        if self.options.mode != "exclusive":
+            raise Error(f"{self.options} is not held exclusively, so its checkpoint is read-only")
+        if name not in self.options.names:
+            raise ValueError(f"name must be one of {list(self.options.names)}, got {name!r}")
+        self._check_not_ended()
+        assert self._session is not None, "a `Lease` exists only after the grant"
+        return self._session
+
+    async def _write(
+        self,
+        session: Session,
+        name: str,
+        text: Optional[str],
+        request: Callable[[dict[str, Any]], Operation],
+    ) -> bool:
+        """Writes a checkpoint. Returns `False` if the lease had already ended."""
+        checkpoint = self.checkpoints.setdefault(name, Checkpoint())
+        try:
+            await checkpoint.write(self.sessions.cluster, text, request)
+        except Refused as refused:
+            if refused.code not in ("fence_stale", "session_gone"):
+                raise
+            session.lose("the lease ended before the checkpoint was saved")
+            return False
+        return True
 
     def loss(self) -> LockLost:
         return LockLost(f"{self.options} was lost: {self.lost.reason or 'the lease ended'}")

@@ -1,6 +1,7 @@
 """`Client`, the entry point of the package."""
 
 import os
+from collections.abc import Iterable
 from typing import Any, Callable, Optional, Union
 from urllib.parse import quote
 
@@ -14,6 +15,8 @@ from ._ring import Member
 from ._sessions import Sessions
 from ._settings import DEFAULT_ENDPOINTS, File, Settings, read_environment
 from ._slots import Slots
+
+_ANY_LOCKS_MAX = 128
 
 
 class Client:
@@ -109,6 +112,39 @@ class Client:
             mode = {"permits": permits[0], "of": permits[1]}
         options = LockOptions(names, mode, ttl, timeout, lock_delay, max_hold, owner, value)
         return Lock(self._sessions, options)
+
+    def lock_any(
+        self,
+        names: Iterable[str],
+        *,
+        ttl: float = 10.0,
+        timeout: Optional[float] = None,
+        lock_delay: float = 0.0,
+        max_hold: Optional[float] = None,
+        owner: Optional[str] = None,
+        value: str = "",
+    ) -> Lock:
+        """Returns a lock object that acquires exactly one of up to 128 locks, exclusively.
+
+        The caller gets the first lock in `names` that is free, or else waits for all of them and
+        gets the first that becomes free. `Lease.name` is that lock. The options are those of
+        `lock`.
+        """
+        if isinstance(names, str):
+            raise TypeError(f"names must be a list of lock names, got the string {names!r}")
+        distinct = list(dict.fromkeys(names))
+        if not 1 <= len(distinct) <= _ANY_LOCKS_MAX:
+            raise ValueError(f"names must have 1 to {_ANY_LOCKS_MAX} locks, got {len(distinct)}")
+        lock = self.lock(
+            *distinct,
+            ttl=ttl,
+            timeout=timeout,
+            lock_delay=lock_delay,
+            max_hold=max_hold,
+            owner=owner,
+            value=value,
+        )
+        return Lock(self._sessions, lock._options._replace(is_any=True))
 
     def campaign(
         self, name: str, value: str = "", *, ttl: float = 10.0, owner: Optional[str] = None

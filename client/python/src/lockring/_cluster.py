@@ -99,6 +99,8 @@ class Operation:
         self.wait = wait
         #: Whether the request has joined the queue of a lock, and now waits there for its grant.
         self.is_queued = False
+        #: Whether a full storage quota fails the request at once, instead of causing retries.
+        self.stops_at_quota = False
         #: The number of attempts that were sent and may have taken effect.
         self.doubts = 0
         #: The node of the current attempt, once that is about to be sent.
@@ -111,7 +113,7 @@ class Operation:
 
     def request(self) -> Request:
         headers = {"idempotency-key": self.key} if self.key else {}
-        if self.path.endswith("/acquire"):
+        if self.path.endswith(("/acquire", "/acquire-any")):
             window = "" if self.is_queued else f", wait={_CONFIRM_WINDOW}"
             headers["prefer"] = f"respond-async{window}"
         return Request(self.method, self.path, headers, self.content)
@@ -223,6 +225,8 @@ class Cluster:
                     if response.status >= 400:
                         raise Refused(response.body)
                     return response
+                if operation.stops_at_quota and response.body.get("limit") == "stored_mib":
+                    raise Refused(response.body)
 
                 node = operation.node or self.preferred
                 failures[node] = describe(node, Refused(response.body))

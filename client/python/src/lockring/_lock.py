@@ -6,10 +6,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from types import TracebackType
-from typing import Any, Callable, Optional
+from typing import Any, Callable, Optional, SupportsIndex
 
 from ._acquisition import Acquisition, LockOptions
-from ._background import Call, Notice, call_soon
+from ._background import Call, Notice, call_soon, run
+from ._checkpoint import to_text
 from ._durations import PERIOD, milliseconds
 from ._errors import Error, LockLost
 from ._limiter import BlockMutex
@@ -29,7 +30,8 @@ class Lease:
     """
 
     def __init__(self, acquisition: Acquisition) -> None:
-        #: The name of the lock. With multiple locks, this is the first name.
+        #: The name of the lock. With multiple locks, this is the first name. After
+        #: `Client.lock_any`, it is the lock that was granted.
         self.name = acquisition.options.names[0]
         #: The fencing token, which is higher than the token of every earlier lease.
         self.fence = acquisition.fences[self.name]
@@ -50,6 +52,18 @@ class Lease:
         # such a lease, because the protected work can outlive all references to it.
         self._stays_held = False
         self._acquisition = acquisition
+
+    @property
+    def checkpoint(self) -> Optional[str]:
+        """The text that was last saved, by this holder or an earlier one, or `None`."""
+        checkpoint = self._acquisition.checkpoints.get(self.name)
+        return None if checkpoint is None else checkpoint.text
+
+    @property
+    def checkpoints(self) -> dict[str, Optional[str]]:
+        """The checkpoint of each lock by name, for multiple locks that were acquired together."""
+        known = self._acquisition.checkpoints
+        return {name: known[name].text if name in known else None for name in self.fences}
 
     def remaining(self) -> float:
         """Returns how many seconds the lease is guaranteed to last without another renewal."""
@@ -91,6 +105,46 @@ class Lease:
         if call := self._acquisition.release(milliseconds(period)):
             call.result()
 
+    def save(self, checkpoint: str | SupportsIndex, *, name: Optional[str] = None) -> None:
+        """Stores a checkpoint for the next holder of the lock, and returns once it is durable.
+
+        A checkpoint is a text of up to 4,096 bytes without NUL. An integer is stored as its decimal
+        text. The lock must be exclusive. With multiple locks, `name` selects one of them.
+
+        Raises `LockLost` if the lease has ended, and `Refused` if the storage quota is full. After
+        `Unavailable` or an interruption, the checkpoint may or may not have been saved, but it
+        never overwrites a later one.
+        """
+        text = to_text(checkpoint)
+        run(self._acquisition.save(self.name if name is None else name, text))
+
+    def clear_checkpoint(self, *, name: Optional[str] = None) -> None:
+        """Deletes the checkpoint. The errors are those of `save`."""
+        run(self._acquisition.save(self.name if name is None else name, None))
+
+    def save_and_release(self, checkpoint: str | SupportsIndex) -> None:
+        """Like `save` followed by `release`, but in one commit, and only for a single lock.
+
+        Finish the work first, because the next holder can start before this method returns. If the
+        checkpoint is refused, the lock stays held. If the outcome is unknown, the lease ends.
+        """
+        text = to_text(checkpoint)
+        run(self._acquisition.save_and_release(text))
+
+    async def asave(self, checkpoint: str | SupportsIndex, *, name: Optional[str] = None) -> None:
+        """Like `save`, for `asyncio`."""
+        text = to_text(checkpoint)
+        await Call(self._acquisition.save(self.name if name is None else name, text))
+
+    async def aclear_checkpoint(self, *, name: Optional[str] = None) -> None:
+        """Like `clear_checkpoint`, for `asyncio`."""
+        await Call(self._acquisition.save(self.name if name is None else name, None))
+
+    async def asave_and_release(self, checkpoint: str | SupportsIndex) -> None:
+        """Like `save_and_release`, for `asyncio`."""
+        text = to_text(checkpoint)
+        await Call(self._acquisition.save_and_release(text))
+
     def __copy__(self) -> "Lease":
         return self
 
@@ -120,7 +174,7 @@ class Lease:
 
 
 class Lock:
-    """A lock object, created by `Client.lock`.
+    """A lock object, created by `Client.lock` or `Client.lock_any`.
 
     Acquire the lock with `with`, `async with` or `acquire`, each of which returns a `Lease`. A
     block releases the lock when it ends, and raises `LockLost` if the lease ended first. In an
@@ -128,8 +182,8 @@ class Lock:
 
     Threads and tasks can share a lock object, but it allows only one `with` block at a time,
     because `__exit__` cannot tell which block is ending. For an exclusive lock, a second block
-    waits until the first block ends, even if the first block has lost the lock. With `shared` or
-    `permits`, a second block raises `Error`, so create a lock object for each block.
+    waits until the first block ends, even if the first block has lost the lock. With `shared`,
+    `permits` or `lock_any`, a second block raises `Error`, so create a lock object for each block.
     """
 
     def __init__(self, sessions: Callable[[], Sessions], options: LockOptions) -> None:

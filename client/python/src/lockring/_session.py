@@ -8,6 +8,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
 
 from ._background import Notice, create_detached_task, create_task
+from ._checkpoint import Checkpoint
 from ._clock import boot_time
 from ._cluster import Operation, Response, to_json
 from ._errors import Refused
@@ -52,7 +53,8 @@ class _HardDeadline(NamedTuple):
 class _Awaited(NamedTuple):
     """A wait for a lock, which a renewal can end by setting `grant`."""
 
-    lock: str
+    #: `None` for any lock of a list.
+    lock: Optional[str]
     grant: "asyncio.Future[Response]"
 
 
@@ -81,7 +83,7 @@ class Session:
         #: When the latest renewal attempt started.
         self.attempted = -math.inf
         self.awaited: Optional[_Awaited] = None
-        #: The task that releases the session's leases with a period.
+        #: The task that releases the session's leases with a period or a checkpoint.
         self.releasing: Optional[asyncio.Task[bool]] = None
         self._sessions = sessions
         self._kind = kind
@@ -99,6 +101,8 @@ class Session:
         self.fences: dict[str, int] = {}
         #: The indexes of the leases that have exactly one permit.
         self.indexes: dict[str, int] = {}
+        #: The checkpoints that a grant has included or that the holder has written.
+        self.checkpoints: dict[str, Checkpoint] = {}
         self._hard_deadline = _HardDeadline(math.inf, "")
         # The cached result of `check`.
         self._check = ""
@@ -108,7 +112,9 @@ class Session:
         self.is_open = True
         self._extend(sent, left_ms)
 
-    async def wait_for(self, lock: str, poll: Callable[[], Awaitable[Response]]) -> Response:
+    async def wait_for(
+        self, lock: Optional[str], poll: Callable[[], Awaitable[Response]]
+    ) -> Response:
         """Returns the response to a waiting request, or the grant if a renewal reports it first.
 
         The request may be stuck at a frozen node, which the health probes cannot detect behind a
@@ -128,8 +134,11 @@ class Session:
         """Returns the leases that the next renewal looks up, in the JSON of the request."""
         if not self._check:
             held = [{"lock": lock, "fence": fence} for lock, fence in self.fences.items()]
-            awaited = {"awaited": self.awaited.lock} if self.awaited else {}
-            self._check = to_json({"held": held, **awaited})
+            check: dict[str, Any] = {"held": held}
+            if self.awaited:
+                lock = self.awaited.lock
+                check |= {"awaits_any": True} if lock is None else {"awaited": lock}
+            self._check = to_json(check)
         return self._check
 
     def add(self, leases: list[dict[str, Any]]) -> None:
@@ -139,6 +148,8 @@ class Session:
             self.fences[lease["lock"]] = lease["fence"]
             if lease.get("index") is not None:
                 self.indexes[lease["lock"]] = lease["index"]
+            if version := lease.get("checkpoint_version"):
+                self.checkpoints[lease["lock"]] = Checkpoint(lease.get("checkpoint"), version)
 
     def remaining(self) -> float:
         """Returns how many seconds the session is guaranteed to last without another renewal."""
@@ -192,7 +203,7 @@ class Session:
         if result.get("cause"):
             self.cause = result["cause"]
             return self.lose(f"the session ended: {result['cause']}")
-        if result.get("missing"):
+        if result.get("missing") and not self.releasing:
             return self.lose(
                 "the lease no longer exists, for example because an operator broke the lock"
             )
@@ -203,8 +214,9 @@ class Session:
         if sent > self.renewed:
             self._extend(sent, result["expires_in_ms"])
         awaited, granted = self.awaited, result.get("granted")
-        if awaited and granted and granted["lock"] == awaited.lock and not awaited.grant.done():
-            awaited.grant.set_result(Response(200, granted, sent))
+        if awaited and granted and awaited.lock in (None, granted["lock"]):
+            if not awaited.grant.done():
+                awaited.grant.set_result(Response(200, granted, sent))
 
     def close(self) -> "asyncio.Task[bool]":
         """Closes the session, which releases its locks and cancels its queued requests.
@@ -223,6 +235,8 @@ class Session:
 
     async def _delete(self, query: str) -> bool:
         try:
+            if self.releasing:  # Closing the session first would lose the period or the checkpoint.
+                await asyncio.wait({self.releasing})
             if self._kind is SessionKind.LOCK and not (self.opening and self.opening.doubts):
                 return True
             path = f"/v1/sessions/{self.id}{query}"

@@ -179,7 +179,7 @@ class Sessions:
 
 
 async def _close_after(release: "asyncio.Task[bool]", session: Session) -> bool:
-    """Closes a session after its release, which could otherwise fail to start a period."""
+    """Closes a session after its release, which could otherwise lose a period or checkpoint."""
     await asyncio.wait({release})
     return await session.close()
 
