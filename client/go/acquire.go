@@ -33,6 +33,9 @@ const (
 	marginMax     = 2 * time.Second
 	// A call that has waited this long for a lock logs the lock's holders.
 	logHoldersAfter = 30 * time.Second
+
+	acquireAnyPath = "/v1/acquire-any"
+	anyLocksMax    = 128
 )
 
 // waitPermits is a process-wide semaphore that limits queued requests, which use one connection
@@ -52,7 +55,8 @@ type settings struct {
 	hasMaxHold              bool
 	mode                    any // the request's JSON "mode" field; nil for an exclusive lock
 	value                   string
-	waits                   bool // false for TryLock and TryLockAll
+	waits                   bool // false for TryLock, TryLockAll and TryLockAny
+	isAny                   bool // true for LockAny and TryLockAny
 	// waitDeadline is when a waiting call leaves the lock's queue. Like the deadline of a context,
 	// it uses the clock of package time.
 	waitDeadline time.Time
@@ -184,11 +188,34 @@ func (c *Client) TryLockAll(ctx context.Context, names []string, options ...Opti
 	return c.lock(ctx, names, settings{spent: new(time.Duration)}, options)
 }
 
-// lock implements LockAll, TryLockAll and Campaign.
+// LockAny is like [Client.Lock], but acquires exactly one of up to 128 locks, exclusively. The
+// caller gets the first lock in names that is free, or else waits for all of them and gets the
+// first that becomes free. [Lock.Name] returns that lock.
+func (c *Client) LockAny(ctx context.Context, names []string, options ...Option) (*Lock, error) {
+	return c.lock(ctx, names, settings{waits: true, isAny: true}, options)
+}
+
+// TryLockAny is like [Client.LockAny], but does not wait. If none of the locks is free, the error
+// matches [ErrHeld].
+func (c *Client) TryLockAny(ctx context.Context, names []string, options ...Option) (*Lock, error) {
+	return c.lock(ctx, names, settings{spent: new(time.Duration), isAny: true}, options)
+}
+
+// distinct returns names without their later duplicates.
+func distinct(names []string) []string {
+	seen := make(map[string]bool)
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool {
+		isDuplicate := seen[name]
+		seen[name] = true
+		return isDuplicate
+	})
+}
+
+// lock implements all methods that acquire locks.
 func (c *Client) lock(
 	ctx context.Context, names []string, settings settings, options []Option,
 ) (*Lock, error) {
-	sorted := slices.Compact(slices.Sorted(slices.Values(names)))
+	ordered := slices.Compact(slices.Sorted(slices.Values(names)))
 	isInvalid := func(name string) bool { return name == "" || !utf8.ValidString(name) }
 	if len(names) == 0 || slices.ContainsFunc(names, isInvalid) {
 		return nil, fmt.Errorf("lockring: lock names must be non-empty UTF-8, got %q", names)
@@ -202,15 +229,24 @@ func (c *Client) lock(
 	if err := settings.checkDurations(); err != nil {
 		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), err)
 	}
-	if _, hasPermits := settings.mode.(map[string]int); hasPermits && len(sorted) < len(names) {
+	if _, hasPermits := settings.mode.(map[string]int); hasPermits && len(ordered) < len(names) {
 		return nil, fmt.Errorf("lockring: a semaphore must not be listed twice, got %q; "+
 			"pass the number of permits to Permits instead", names)
+	}
+	if settings.isAny {
+		if settings.mode != nil {
+			return nil, errors.New("lockring: LockAny is exclusive; remove Shared and Permits")
+		}
+		if ordered = distinct(names); len(ordered) > anyLocksMax {
+			return nil, fmt.Errorf("lockring: LockAny accepts at most %d locks, got %d",
+				anyLocksMax, len(ordered))
+		}
 	}
 
 	ctx, cancel := mergeCancel(ctx, c.active)
 	defer cancel()
 	settings.waitDeadline = queueDeadline(ctx)
-	s, err := c.acquire(ctx, sorted, settings)
+	s, err := c.acquire(ctx, ordered, settings)
 	if settings.waits && errors.Is(err, ErrHeld) {
 		// The call has left the queue shortly before its deadline. Wait for the deadline anyway,
 		// because a caller that loops until ctx is done would otherwise rejoin the queue.
@@ -308,15 +344,17 @@ func (s *session) acquireOrClose(ctx context.Context, names []string) error {
 }
 
 type lease struct {
-	Lock  string
-	Fence uint64
-	Index *int
+	Lock              string
+	Fence             uint64
+	Index             *int // if the lease has exactly one permit
+	Checkpoint        *string
+	CheckpointVersion uint64 `json:"checkpoint_version"`
 }
 
 type acquireRequest struct {
 	Session   string          `json:"session"`
 	Open      *sessionRequest `json:"open,omitempty"`
-	Locks     []any           `json:"locks,omitempty"`
+	Locks     any             `json:"locks,omitempty"`
 	Mode      any             `json:"mode,omitempty"`
 	Value     string          `json:"value,omitempty"`
 	WaitMS    int64           `json:"wait_ms,omitempty"`
@@ -325,8 +363,7 @@ type acquireRequest struct {
 
 // A grant is the response to an acquire request. Only Opened is set while the request is queued.
 type grant struct {
-	Fence        uint64  // in the response for a single lock
-	Index        *int    // likewise, if the lease has exactly one permit
+	lease                // in the response for a single lock
 	Leases       []lease // in the response for multiple locks
 	HoldEndsInMS *int64  `json:"hold_ends_in_ms"`
 	Opened       struct {
@@ -339,6 +376,9 @@ type grant struct {
 func (s *session) acquireAll(ctx context.Context, names []string) error {
 	ctx, cancel := mergeCancel(ctx, s.held)
 	defer cancel()
+	if s.isAny {
+		return s.acquireOne(ctx, acquireAnyPath, names[0], acquireRequest{Locks: names})
+	}
 	// POST /v1/acquire takes all locks in one request, but it cannot wait or set a value.
 	if len(names) > 1 && s.value == "" {
 		var locks []any
@@ -351,7 +391,8 @@ func (s *session) acquireAll(ctx context.Context, names []string) error {
 		}
 	}
 	for _, name := range names {
-		if err := s.acquireOne(ctx, name); err != nil {
+		err := s.acquireOne(ctx, lockPath(name)+"/acquire", name, acquireRequest{Mode: s.mode})
+		if err != nil {
 			return err
 		}
 	}
@@ -365,19 +406,17 @@ func (s *session) shouldWait(err error) bool {
 
 // acquireOne acquires one lock in this session, and waits for the lock if the call has time left.
 // The cluster ends a wait after waitMax, so this can take multiple requests.
-func (s *session) acquireOne(ctx context.Context, name string) error {
+func (s *session) acquireOne(ctx context.Context, path, name string, body acquireRequest) error {
 	for delay := backoff(0); ; delay.sleep(ctx) {
-		body := acquireRequest{
-			Mode: s.mode, Value: s.value, WaitMS: milliseconds(min(s.waitLeft(), waitMax)),
-		}
-		if err := s.request(ctx, lockPath(name)+"/acquire", name, body); !s.shouldWait(err) {
+		body.Value, body.WaitMS = s.value, milliseconds(min(s.waitLeft(), waitMax))
+		if err := s.request(ctx, path, name, body); !s.shouldWait(err) {
 			return err
 		}
 	}
 }
 
 // request sends an acquire request, which also opens the session if that is not open yet, and
-// records the grant. name is empty if the request is for multiple locks.
+// records the grant. name is the first lock for LockAny, and empty for a request for multiple locks.
 func (s *session) request(ctx context.Context, path, name string, body acquireRequest) (err error) {
 	c := s.client
 	var response grant
@@ -425,7 +464,7 @@ func (s *session) request(ctx context.Context, path, name string, body acquireRe
 	}
 
 	if name != "" {
-		response.Leases = []lease{{name, response.Fence, response.Index}}
+		response.Leases = []lease{response.lease}
 	}
 	s.granted(r.sent, response)
 	return s.check()

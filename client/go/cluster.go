@@ -166,13 +166,16 @@ func (c *cluster) await(ready <-chan struct{}, limit time.Duration) bool {
 func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool, error) {
 	started, doubts := time.Now(), r.doubts
 	n, err := c.attemptAnywhere(ctx, r)
-	if refusal, isRefusal := err.(*Error); isRefusal && refusal.isWithoutEffect {
+	refusal, isRefusal := err.(*Error)
+	if isRefusal && refusal.isWithoutEffect {
 		r.doubts = max(r.doubts-1, doubts)
 	}
 	switch {
 	case isFinal(err) || err == errQueued:
 		c.lastServed.Store(int64(now()))
 		c.hasWarned.Store(false)
+		return true, err
+	case r.stopsAtQuota && isRefusal && refusal.Limit == "stored_mib":
 		return true, err
 	case ctx.Err() == nil:
 		c.avoid(n)

@@ -68,7 +68,8 @@ type Error struct {
 	// responded.
 	RetryAfterMS int64 `json:"retry_after_ms"`
 
-	isWithoutEffect bool // whether the attempt is known to have had no effect
+	isWithoutEffect bool   // whether the attempt is known to have had no effect
+	version         uint64 // the checkpoint's current version, if Code is "version_stale"
 }
 
 func (e *Error) Error() string { return fmt.Sprintf("%s [%s]", e.Detail, e.Code) }

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"runtime"
+	"slices"
 	"strings"
 	"time"
 )
@@ -16,7 +18,7 @@ import (
 // a warning and keeps renewing the lock until [Client.Close] is called or the process exits.
 type Lock struct {
 	session *session
-	name    string // the first name in the request
+	name    string // the first name in the request, or the lock that LockAny was granted
 	fence   uint64
 	cleanup runtime.Cleanup
 }
@@ -27,6 +29,9 @@ func newLock(s *session, names []string) (*Lock, error) {
 	if context.Cause(s.held) == ErrClosed {
 		// Close has found no Lock for this session, and is releasing its leases.
 		return nil, fmt.Errorf("lockring: lock %q: %w", label(names), ErrClosed)
+	}
+	if s.isAny {
+		names = slices.Collect(maps.Keys(s.state.fences))
 	}
 	s.state.label = label(names)
 	context.AfterFunc(s.held, func() {
@@ -56,6 +61,10 @@ func (s *session) onCollected() {
 
 // label formats lock names for errors and log messages.
 func label(names []string) string { return strings.Join(names, ", ") }
+
+// Name returns the name of the lock. After [Client.LockAny], this is the lock that was granted, and
+// after [Client.LockAll], it is the first name in the list.
+func (l *Lock) Name() string { return l.name }
 
 // Fence returns the fencing token of this lease, which is higher than the token of every earlier
 // lease. Send the token with each write, and have the protected resource reject any token lower

@@ -121,6 +121,7 @@ type request struct {
 	onLine       func(line []byte) // called for each line of a stream, and with nil at the start
 	retryTimeout time.Duration     // for all attempts together
 	spent        *time.Duration    // time used of retryTimeout, if shared between requests
+	stopsAtQuota bool              // whether a full storage quota is final, and not retried
 
 	sent time.Duration // when the last attempt was sent
 	// The number of times that the request was sent and may have taken effect. This includes
@@ -200,7 +201,7 @@ func (c *cluster) send(ctx context.Context, n *node, r *request) (*http.Response
 	request.Header["Idempotency-Key"] = strings.Fields(r.key)
 	if r.kind == kindJoin {
 		request.Header.Set("Prefer", confirmPreference)
-	} else if strings.HasSuffix(r.path, "/acquire") {
+	} else if strings.HasSuffix(r.path, "/acquire") || r.path == acquireAnyPath {
 		request.Header.Set("Prefer", "respond-async")
 	}
 	if token := c.token.get(); token != "" {
@@ -282,11 +283,13 @@ func (r *request) decode(status int, content []byte) error {
 		var refusal struct {
 			Error
 			Certainty string
+			Version   uint64
 		}
 		if err := json.Unmarshal(content, &refusal); err != nil {
 			return err
 		}
 		refusal.isWithoutEffect = refusal.Certainty == "no_effect"
+		refusal.version = refusal.Version
 		return &refusal.Error
 	}
 

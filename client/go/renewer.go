@@ -172,8 +172,9 @@ func (r *renewer) round() {
 
 // A leaseCheck lists the leases that a renewal looks up in one session.
 type leaseCheck struct {
-	Held    []heldLease `json:"held,omitempty"`
-	Awaited string      `json:"awaited,omitempty"`
+	Held      []heldLease `json:"held,omitempty"`
+	Awaited   string      `json:"awaited,omitempty"`
+	AwaitsAny bool        `json:"awaits_any,omitempty"`
 }
 
 type heldLease struct {

@@ -89,7 +89,12 @@ type sessionState struct {
 	fences map[string]uint64
 	// The indexes of the leases that have exactly one permit.
 	indexes map[string]int
+	// The checkpoints that a grant has included or that the holder has written, or nil.
+	checkpoints map[string]*checkpoint
+	// Non-nil while a release with a checkpoint is in progress, and closed when that has ended.
+	lastWrite chan struct{}
 	// The lock that a request is waiting for, if any, and the function that cancels that request.
+	// For LockAny, this is the first lock of the list.
 	awaited string
 	endWait context.CancelCauseFunc
 	// The local deadline: when the session expires unless it is renewed. This and hardDeadline are
@@ -257,6 +262,9 @@ func (s *session) leaseCheck() leaseCheck {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 	check := leaseCheck{Awaited: s.state.awaited}
+	if s.isAny {
+		check = leaseCheck{AwaitsAny: s.state.awaited != ""}
+	}
 	for name, fence := range s.state.fences {
 		check.Held = append(check.Held, heldLease{name, fence})
 	}
@@ -292,6 +300,9 @@ func (s *session) addLeases(sent time.Duration, response grant) {
 		s.state.fences[lease.Lock] = lease.Fence
 		if lease.Index != nil {
 			s.state.indexes[lease.Lock] = *lease.Index
+		}
+		if lease.CheckpointVersion != 0 {
+			s.addCheckpoint(lease.Lock, lease.Checkpoint, lease.CheckpointVersion)
 		}
 	}
 	if response.HoldEndsInMS != nil {
@@ -330,11 +341,12 @@ func (s *session) renewed(sent time.Duration, response renewal) {
 		s.end(fmt.Errorf("%w: %w", ErrLost, errEndedByOperator))
 	case response.Cause != "":
 		s.end(fmt.Errorf("%w: the session ended: %s", ErrLost, response.Cause))
-	case len(response.Missing) > 0:
+	case len(response.Missing) > 0 && s.state.lastWrite == nil:
 		s.end(errBroken)
 	default:
 		s.state.expires = max(s.state.expires, localDeadline(sent, response.ExpiresInMS))
-		if it := response.Granted; it != nil && it.Lock == s.state.awaited {
+		it := response.Granted
+		if it != nil && s.state.awaited != "" && (s.isAny || it.Lock == s.state.awaited) {
 			s.addLeases(sent, grant{Leases: []lease{it.lease}, HoldEndsInMS: it.HoldEndsInMS})
 			s.state.endWait(errGrantedByRenewal)
 		}
@@ -348,7 +360,7 @@ func (s *session) loseIfHeld() bool {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 	s.endIfExpired()
-	if s.state.label == "" || s.state.isClosing {
+	if s.state.label == "" || s.state.isClosing || s.state.lastWrite != nil {
 		s.end(ErrClosed)
 		return false
 	}
@@ -373,7 +385,8 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		// s.held keeps its first cause, so a different cause means that the session had already
 		// ended.
 		isLost := context.Cause(s.held) != cause
-		if isLost {
+		lastWrite := s.state.lastWrite
+		if isLost || lastWrite != nil {
 			fences = nil
 		}
 		query := ""
@@ -384,6 +397,9 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		}
 
 		go func() {
+			if lastWrite != nil {
+				<-lastWrite // Deleting the session first would lose the checkpoint.
+			}
 			// Deleting the session also releases its locks, but cannot start a period.
 			if period > 0 {
 				s.closing.err = s.complete(fences, period)

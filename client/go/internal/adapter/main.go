@@ -12,6 +12,7 @@ import (
 	"log"
 	"os"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,7 +23,8 @@ import (
 type command struct {
 	ID, Of               int
 	Do, Name, Value      string
-	Others               []string
+	Text                 string
+	Others, Alternatives []string
 	Shared               bool
 	Permits              []int
 	Steps, Tasks, Rounds int
@@ -96,14 +98,17 @@ func (c command) run(ctx context.Context) {
 	case "lock", "campaign":
 		var lock *lockring.Lock
 		if lock, err = c.lock(ctx); err == nil {
-			result["fence"] = lock.Fence()
-			if index, ok := lock.Index(); ok {
-				result["index"] = index
-			}
+			result.describe(lock)
 		}
 	case "state":
 		result["valid"] = lockByID(c.Of).Err() == nil
-		result["fence"] = lockByID(c.Of).Fence()
+		result.describe(lockByID(c.Of))
+	case "save":
+		err = lockByID(c.Of).Save(ctx, c.Text)
+	case "clear":
+		err = lockByID(c.Of).ClearCheckpoint(ctx)
+	case "finish":
+		err = lockByID(c.Of).SaveAndUnlock(c.Text)
 	case "release":
 		err = lockByID(c.Of).Unlock()
 	case "complete":
@@ -140,23 +145,38 @@ func (c command) run(ctx context.Context) {
 		result["cancelled"] = true
 	case err != nil:
 		result["error"] = err.Error()
+		result["is_lost"] = errors.Is(err, lockring.ErrLost)
 	}
 	write(result)
 }
 
+func (r response) describe(lock *lockring.Lock) {
+	r["lock"], r["fence"] = lock.Name(), lock.Fence()
+	if index, ok := lock.Index(); ok {
+		r["index"] = index
+	}
+	if text, ok := lock.Checkpoint(); ok {
+		r["checkpoint"] = text
+	}
+}
+
 func (c command) lock(ctx context.Context) (lock *lockring.Lock, err error) {
-	switch names := append([]string{c.Name}, c.Others...); {
+	wait, try := client.LockAll, client.TryLockAll
+	if c.Alternatives != nil {
+		wait, try = client.LockAny, client.TryLockAny
+	}
+	switch names := slices.Concat([]string{c.Name}, c.Others, c.Alternatives); {
 	case c.Do == "campaign":
 		lock, err = client.Campaign(ctx, c.Name, c.Value, c.options()...)
 	case c.Wait == nil:
-		lock, err = client.LockAll(ctx, names, c.options()...)
+		lock, err = wait(ctx, names, c.options()...)
 	default:
 		limited, cancel := context.WithTimeout(ctx, c.Wait.duration())
 		defer cancel()
-		lock, err = client.LockAll(limited, names, c.options()...)
+		lock, err = wait(limited, names, c.options()...)
 		if errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, lockring.ErrHeld) {
 			// The deadline passed before the cluster reported whether the lock is held.
-			lock, err = client.TryLockAll(ctx, names, c.options()...)
+			lock, err = try(ctx, names, c.options()...)
 		}
 	}
 	if err != nil {
