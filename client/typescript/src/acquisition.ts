@@ -1,5 +1,5 @@
 /**
- * Acquires the locks of one call to `lock`, `lockAll` or `campaign`.
+ * Acquires the locks of one call to `lock`, `lockAll`, `lockAny` or `campaign`.
  *
  * The first request of an acquisition opens its session. If the session is lost before all locks
  * are granted, the acquisition starts over with a new session, because a late response could grant
@@ -10,7 +10,8 @@ import os from "node:os";
 import { debuglog } from "node:util";
 
 import { bootTime, keepAlive } from "./clock.js";
-import { type Call, Deadline, isRefused, lockPath, type Response } from "./cluster.js";
+import { ACQUIRE_ANY_PATH, type Call, Deadline, isRefused, lockPath } from "./cluster.js";
+import type { Response } from "./cluster.js";
 import { tryDescriptor, withDescriptor } from "./descriptors.js";
 import { checkDuration, checkTimeout } from "./durations.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
@@ -43,16 +44,20 @@ const OWNER_BYTES_MAX = 128;
 const DEFAULT_OWNER = defaultOwner();
 
 interface MultiGrant extends Pick<Grant, "hold_ends_in_ms"> {
-  leases: { lock: string; fence: number; index?: number | null }[];
+  leases: Grant[];
 }
+
+/** `"lock"` and `"campaign"` acquire all of the names, and `"any"` acquires one. */
+export type Kind = "lock" | "campaign" | "any";
 
 export class Acquisition {
   readonly #context: Context;
   /**
    * The lock names, sorted by their UTF-8 bytes. All clients wait for multiple locks in this order,
-   * which prevents deadlocks between them.
+   * which prevents deadlocks between them. For `"any"`, they are in the caller's order.
    */
   readonly #names: string[];
+  readonly #kind: Kind;
   readonly #options: LockOptions;
   /** The settings with which a request opens a session. */
   readonly #settings: { ttl_ms: number; lock_delay_ms?: number; owner: string };
@@ -60,7 +65,7 @@ export class Acquisition {
   readonly #endsAt: number;
   readonly #deadline: Deadline;
 
-  constructor(context: Context, names: readonly string[], options: LockOptions) {
+  constructor(context: Context, kind: Kind, names: readonly string[], options: LockOptions) {
     options = {
       ...options,
       waitMs: checkTimeout("waitMs", options.waitMs),
@@ -69,7 +74,9 @@ export class Acquisition {
       maxHoldMs: checkDuration("maxHoldMs", options.maxHoldMs),
     };
     this.#context = context;
-    this.#names = [...new Set(names)].sort(compareBytes);
+    this.#kind = kind;
+    this.#names = [...new Set(names)];
+    if (kind !== "any") this.#names.sort(compareBytes);
     this.#options = options;
     const { ttlMs = DEFAULT_TTL_MS, lockDelayMs, owner = DEFAULT_OWNER } = options;
     this.#settings = { ttl_ms: ttlMs, lock_delay_ms: lockDelayMs, owner };
@@ -85,7 +92,9 @@ export class Acquisition {
    * Acquires the locks and returns the session that holds them. If an operator terminates the
    * session while it is waiting, a `lock` call fails, whereas a campaign starts over.
    */
-  async run(kind: "lock" | "campaign"): Promise<Session> {
+  async run(): Promise<Session> {
+    const isCampaign = this.#kind === "campaign";
+    const label = labelOf(this.#names, this.#kind === "any" ? "or" : "+");
     const { cluster, liveness } = this.#context;
     const reported = liveness.reportDeaths();
     if (reported) await reported;
@@ -93,7 +102,7 @@ export class Acquisition {
     let lateReplacementsLeft = LATE_REPLACEMENTS_MAX;
     for (;;) {
       throwIfAborted([this.#options.signal, cluster.closed]);
-      const session = new Session(this.#context, this.#names, this.#settings.ttl_ms);
+      const session = new Session(this.#context, label, this.#settings.ttl_ms);
       try {
         await this.#acquireIn(session);
         throwIfAborted([this.#options.signal, cluster.closed]);
@@ -108,7 +117,7 @@ export class Acquisition {
         // Wait briefly for the release of any locks that were granted, because the process may exit
         // as soon as this call throws.
         if (session.leases > 0) await sleep(UNDO_MS_MAX, [], closed);
-        if (kind === "lock") throwIfCancelled(session);
+        if (!isCampaign) throwIfCancelled(session);
 
         const isLost = error instanceof LockLostError;
         const wasNotFree = error instanceof LockTimeoutError;
@@ -123,7 +132,7 @@ export class Acquisition {
           lateReplacementsLeft--;
         }
         debug("replacing the session: %s", error);
-        if (kind === "lock" && isLost) await this.#closeAndCheckCancelled(session);
+        if (!isCampaign && isLost) await this.#closeAndCheckCancelled(session);
       }
     }
   }
@@ -156,6 +165,7 @@ export class Acquisition {
    * all free, this waits for one lock at a time.
    */
   async #acquireIn(session: Session): Promise<void> {
+    if (this.#kind === "any") return await this.#acquireOne(session, undefined);
     if (this.#names.length !== 1) {
       try {
         return await this.#requestAll(session);
@@ -163,34 +173,30 @@ export class Acquisition {
         if (!isNotFree(error) || this.#leftMs === 0) throw error;
       }
     }
-    for (const name of this.#names) {
-      const timer = debug.enabled
-        ? setTimeout(() => this.#logHolders(name), LONG_WAIT_MS)
-        : undefined;
-      try {
-        await this.#acquireOne(session, name);
-      } finally {
-        clearTimeout(timer);
-      }
-    }
+    for (const name of this.#names) await this.#acquireOne(session, name);
   }
 
   async #requestAll(session: Session): Promise<void> {
     const locks = this.#names.map((lock) => ({ lock, mode: this.#options.mode }));
     const call = this.#call(session, "/v1/acquire", { locks });
     const { body, sentAt } = await session.open<MultiGrant>(call);
-    for (const lease of body.leases) session.add(lease.lock, lease);
+    for (const lease of body.leases) session.add(lease);
     if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
   }
 
-  async #acquireOne(session: Session, name: string): Promise<void> {
+  /** Acquires the lock `name`, or without a name, any one of the locks. */
+  async #acquireOne(session: Session, name: string | undefined): Promise<void> {
     const { mode, value } = this.#options;
-    const path = `${lockPath(name)}/acquire`;
+    const path = name === undefined ? ACQUIRE_ANY_PATH : `${lockPath(name)}/acquire`;
+    const target = name === undefined ? { locks: this.#names } : { mode };
     const waitMs = Math.ceil(Math.min(this.#leftMs, WAIT_MS_MAX));
-    const call = this.#call(session, path, { mode, value, wait_ms: waitMs });
+    const call = this.#call(session, path, { ...target, value, wait_ms: waitMs });
     call.waitMs = waitMs;
     // Take the descriptor early, because later requests may be confirmed before this one.
     const giveBack = waitMs > 0 ? tryDescriptor() : undefined;
+    const timer = debug.enabled
+      ? setTimeout(() => this.#logHolders(name ?? this.#names[0]), LONG_WAIT_MS)
+      : undefined;
     let response;
     try {
       response = await (session.isOpen ? session.call<Grant>(call) : session.open<Grant>(call));
@@ -200,6 +206,7 @@ export class Acquisition {
       }
     } finally {
       giveBack?.();
+      clearTimeout(timer);
     }
 
     // The client counts the maximum hold time from when it sent the request, so time spent in the
@@ -210,7 +217,8 @@ export class Acquisition {
       response = await session.call<Grant>(again);
     }
     const { body, sentAt } = response;
-    session.add(name, body);
+    session.add(body);
+    if (name === undefined) session.label = labelOf([body.lock], "or");
     if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
   }
 
@@ -296,6 +304,10 @@ function toPublicError(cause: unknown, session: Session): unknown {
       retryAfterMs: retry_after_ms as number | undefined,
     },
   );
+}
+
+function labelOf(names: string[], separator: string): string {
+  return `the lock "${names.join(`" ${separator} "`)}"`;
 }
 
 function compareBytes(a: string, b: string): number {

@@ -1,6 +1,6 @@
 /** The `Client` class, which is the entry point of the public API. */
 
-import { Acquisition } from "./acquisition.js";
+import { Acquisition, type Kind } from "./acquisition.js";
 import { certificateSource } from "./certificates.js";
 import { Cluster } from "./cluster.js";
 import { DEFAULT_ENDPOINTS, readEnvironment } from "./environment.js";
@@ -14,6 +14,8 @@ import { Renewer } from "./renewer.js";
 import { Ring } from "./ring/ring.js";
 import type { Context } from "./session.js";
 import { tokenSource } from "./token.js";
+
+const ANY_LOCKS_MAX = 128;
 
 const emitWarning = (message: string): void => process.emitWarning(message, "LockringWarning");
 
@@ -78,6 +80,15 @@ export class Client {
    */
   lockAll(names: readonly string[], options: Omit<LockOptions, "value"> = {}): Promise<Lock> {
     return this.#acquire("lock", names, options);
+  }
+
+  /**
+   * Like `lock`, but acquires exactly one of up to 128 locks, exclusively. The caller gets the first
+   * lock in `names` that is free, or else waits for all of them and gets the first that becomes
+   * free. `Lock.name` is that lock.
+   */
+  lockAny(names: readonly string[], options: Omit<LockOptions, "mode"> = {}): Promise<Lock> {
+    return this.#acquire("any", names, options);
   }
 
   /**
@@ -156,11 +167,7 @@ export class Client {
     await this.close();
   }
 
-  async #acquire(
-    kind: "lock" | "campaign",
-    names: readonly string[],
-    options: LockOptions,
-  ): Promise<Lock> {
+  async #acquire(kind: Kind, names: readonly string[], options: LockOptions): Promise<Lock> {
     if (!Array.isArray(names)) throw new TypeError(`names must be an array, got ${typeof names}`);
     for (const name of names) checkString("the name", name);
     checkOptions(options);
@@ -171,7 +178,18 @@ export class Client {
       );
     }
 
+    const isExclusive = (options.mode ?? "exclusive") === "exclusive";
+    if (kind === "any") {
+      if (!isExclusive) throw new TypeError("lockAny is exclusive; remove the option mode");
+      const { size } = new Set(names);
+      if (size === 0 || size > ANY_LOCKS_MAX) {
+        throw new RangeError(`names must have 1 to ${ANY_LOCKS_MAX} locks, got ${size}`);
+      }
+    }
+
     const [first] = names;
-    return new Lock(first, await new Acquisition(this.#context, names, options).run(kind));
+    const session = await new Acquisition(this.#context, kind, names, options).run();
+    const [name] = kind === "any" ? session.fences.keys() : [first];
+    return new Lock(name, session, isExclusive);
   }
 }

@@ -34,6 +34,8 @@ const BACKOFF_MS_MAX = 1_000;
 /** The longest response body from a server other than lockring that is quoted in an error. */
 const EXPLANATION_BYTES_MAX = 200;
 
+export const ACQUIRE_ANY_PATH = "/v1/acquire-any";
+
 export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "signals"> {
   body?: object;
   /** Whether to send an `Idempotency-Key`, so that retries take effect only once. */
@@ -48,6 +50,8 @@ export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "sign
   timeoutMs?: number;
   /** When to stop retrying. Overrides the deadline that `waitMs` and `timeoutMs` would give. */
   deadline?: Deadline;
+  /** Whether a full storage quota fails the request at once, instead of causing retries. */
+  stopsAtQuota?: boolean;
   /** Whether the process can exit before the response has arrived. */
   background?: boolean;
   /**
@@ -170,7 +174,8 @@ export class Cluster {
     } catch (error) {
       // A release that finds its session or lease already ended leaves no lock held.
       const hasAlreadyEnded = isRefused(error, "session_gone", "fence_stale");
-      if (call.isRelease && this.closed.aborted && !hasAlreadyEnded) this.#hasFailedToClose = true;
+      const hasFailed = !hasAlreadyEnded && !isRefused(error, "version_stale");
+      if (call.isRelease && this.closed.aborted && hasFailed) this.#hasFailedToClose = true;
       throw error;
     } finally {
       this.#releases.delete(response);
@@ -232,6 +237,8 @@ export class Cluster {
       } catch (error) {
         if (error instanceof RefusedError && error.problem.certainty === "no_effect") call.doubts--;
         throwIfAborted(signals);
+        const isFull = isRefused(error, "limit") && error.problem.limit === "stored_mib";
+        if (isFull && call.stopsAtQuota) throw error;
         // After status 429, keep the idempotency key. A gateway may have sent a second copy of the
         // request, and the cluster must recognize that copy as a duplicate if it arrives.
         if (error instanceof RefusedError && error.status !== 429) {
@@ -275,7 +282,7 @@ export class Cluster {
     if (isBatchable && batcher.isBusy) return await this.#attemptInBatch(attempt, signals, leftMs);
 
     const headers: Request["headers"] = key ? { "idempotency-key": key } : {};
-    if (path.endsWith("/acquire")) {
+    if (path.endsWith("/acquire") || path === ACQUIRE_ANY_PATH) {
       headers.prefer = isQueued ? "respond-async" : `respond-async, wait=${CONFIRM_MS / 1000}`;
     }
     const request: Request = {

@@ -1,10 +1,11 @@
 /** Client for lockring, a distributed lock service with fencing tokens. */
 
+export type { CheckpointValue } from "./checkpoint.js";
 export { Client } from "./client.js";
 export * from "./errors.js";
 export type { Lock } from "./lock.js";
 export type { Holder } from "./observer.js";
-export type { ClientOptions, LockOptions, ReleaseOptions } from "./options.js";
+export type { ClientOptions, LockOptions, ReleaseOptions, SaveOptions } from "./options.js";
 export type { Guard } from "./ring/guard.js";
 export { guardOf, shard, type ShardOptions, shardUpgrades } from "./ring/http.js";
 export type { Member, MemberOptions } from "./ring/member.js";

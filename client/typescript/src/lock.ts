@@ -1,8 +1,9 @@
 /** The handle that the application receives for an acquired lock. */
 
+import { type CheckpointValue, toText } from "./checkpoint.js";
 import { checkDuration } from "./durations.js";
 import { LockLostError } from "./errors.js";
-import { checkKeys, checkOptions, type ReleaseOptions } from "./options.js";
+import { checkKeys, checkOptions, type ReleaseOptions, type SaveOptions } from "./options.js";
 import type { Session } from "./session.js";
 
 const finalizer = new FinalizationRegistry<Session>((session) => session.onCollected());
@@ -17,7 +18,7 @@ const finalizer = new FinalizationRegistry<Session>((session) => session.onColle
 export class Lock {
   /**
    * The lock name. After `lockAll`, `name`, `fence` and `index` refer to the first name in the
-   * list.
+   * list. After `lockAny`, they refer to the lock that was granted.
    */
   readonly name: string;
   /**
@@ -37,6 +38,7 @@ export class Lock {
   /** The permit index of each lock, by lock name. Empty if the leases have no index. */
   readonly indexes: ReadonlyMap<string, number>;
   readonly #session: Session;
+  readonly #isExclusive: boolean;
   /**
    * Whether the application has read `signal` or called `release`. If so, it has had a way to
    * detect a loss, and the end of an `await using` block does not report the loss.
@@ -44,13 +46,14 @@ export class Lock {
   #isWatched = false;
 
   /** Not for use by applications. Call `Client.lock` to obtain a `Lock`. */
-  constructor(name: string, session: Session) {
+  constructor(name: string, session: Session, isExclusive: boolean) {
     this.name = name;
     this.fence = session.fences.get(name)!;
     this.fences = new Map(session.fences);
     this.index = session.indexes.get(name);
     this.indexes = new Map(session.indexes);
     this.#session = session;
+    this.#isExclusive = isExclusive;
     finalizer.register(this, session, this);
   }
 
@@ -76,6 +79,79 @@ export class Lock {
    */
   get revoked(): AbortSignal {
     return this.#session.revoked;
+  }
+
+  /** The text that was last saved, by this holder or an earlier one, or `undefined`. */
+  get checkpoint(): string | undefined {
+    return this.#session.checkpoints?.get(this.name)?.text;
+  }
+
+  /** The checkpoint of each lock, by lock name. Useful after `lockAll`. */
+  get checkpoints(): ReadonlyMap<string, string | undefined> {
+    const known = this.#session.checkpoints;
+    return new Map(this.fences.keys().map((name) => [name, known?.get(name)?.text]));
+  }
+
+  /**
+   * Stores a checkpoint for the next holder of the lock, and resolves once it is durable. A
+   * checkpoint is a text of up to 4,096 bytes without NUL. An integer is stored as its decimal
+   * text. The lock must be exclusive. Concurrent calls take effect in their order.
+   *
+   * Throws a `LockLostError` if the lease has ended, and a `RefusedError` if the storage quota is
+   * full. After an `UnavailableError` or an abort, the checkpoint may or may not have been saved,
+   * but it never overwrites a later one.
+   */
+  async save(checkpoint: CheckpointValue, options: SaveOptions = {}): Promise<void> {
+    await this.#save(toText(checkpoint), options);
+  }
+
+  /** Deletes the checkpoint. The errors are those of `save`. */
+  async clearCheckpoint(options: SaveOptions = {}): Promise<void> {
+    await this.#save(undefined, options);
+  }
+
+  /**
+   * Like `save` followed by `release`, but in one commit, and only for a single lock. Finish the
+   * work first, because the next holder can start before `signal` aborts.
+   *
+   * If the checkpoint is refused, the lock stays held. If the outcome is unknown, the lease ends.
+   */
+  async saveAndRelease(checkpoint: CheckpointValue): Promise<void> {
+    const text = toText(checkpoint);
+    this.#checkWritable(this.name);
+    if (this.fences.size > 1) {
+      throw new TypeError("there are multiple locks; call save and then release");
+    }
+    try {
+      await this.#session.saveAndRelease(this.name, text);
+    } finally {
+      if (this.#session.hasEnded) {
+        this.#isWatched = true;
+        finalizer.unregister(this);
+      }
+    }
+  }
+
+  async #save(text: string | undefined, options: SaveOptions): Promise<void> {
+    checkOptions(options);
+    checkKeys(options, ["name", "signal"]);
+    const { name = this.name, signal } = options;
+    this.#checkWritable(name);
+    try {
+      await this.#session.save(name, text, signal);
+    } catch (error) {
+      // Reporting the loss again would wrap this error in a `SuppressedError`.
+      if (error instanceof LockLostError) this.#isWatched = true;
+      throw error;
+    }
+  }
+
+  #checkWritable(name: string): void {
+    const { label } = this.#session;
+    if (!this.#isExclusive) {
+      throw new TypeError(`${label} is not held exclusively, so its checkpoint is read-only`);
+    }
+    if (!this.fences.has(name)) throw new RangeError(`"${name}" is not a name of ${label}`);
   }
 
   /**

@@ -74,6 +74,14 @@ export interface ReleaseOptions {
   oncePerMs?: number;
 }
 
+/** Options for `Lock.save` and `Lock.clearCheckpoint`. */
+export interface SaveOptions {
+  /** Selects one of the locks of `lockAll`. Default: `Lock.name`. */
+  name?: string;
+  /** Stops waiting for the write, which may still take effect. */
+  signal?: AbortSignal;
+}
+
 /**
  * Throws unless `options` is a plain object. In JavaScript without type checking, a different value
  * passed in place of the options, such as a number, would otherwise be silently ignored.

@@ -50,6 +50,8 @@ export interface LeaseCheck {
   held?: { lock: string; fence: number }[];
   /** The lock that the session is waiting for. */
   awaited?: string;
+  /** Whether the session is waiting for any lock of a list. */
+  awaits_any?: true;
 }
 
 /** A lease, as a response to an acquire request or to a renewal reports it. */
@@ -58,6 +60,8 @@ export interface Grant {
   mode: unknown;
   fence: number;
   index?: number | null;
+  checkpoint?: string;
+  checkpoint_version?: number;
   hold_ends_in_ms?: number | null;
 }
 

@@ -10,6 +10,7 @@
  * even if a later renewal would succeed.
  */
 
+import { Checkpoint } from "./checkpoint.js";
 import { bootTime, checkAt } from "./clock.js";
 import { type Call, type Cluster, isRefused, lockPath, type Response } from "./cluster.js";
 import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } from "./errors.js";
@@ -17,7 +18,7 @@ import type { Liveness } from "./liveness.js";
 import { randomId } from "./random.js";
 import type { Grant, LeaseCheck, Renewable, Renewal, Renewer } from "./renewer.js";
 import { clearTimeout, setTimeout } from "./timers.js";
-import { TIMER_MS_MAX } from "./waiting.js";
+import { abortable, TIMER_MS_MAX } from "./waiting.js";
 
 /** The fraction that is subtracted from durations to allow for clock drift. */
 const DRIFT = 0.01;
@@ -54,11 +55,13 @@ export class Session implements Renewable {
   readonly id = randomId();
   readonly ttlMs: number;
   /** A description of the session's locks, for warnings and error messages. */
-  readonly label: string;
+  label: string;
   /** The fencing token of each granted lock, by lock name. */
   readonly fences = new Map<string, number>();
   /** The permit index of each lease that has exactly one permit, by lock name. */
   readonly indexes = new Map<string, number>();
+  /** The checkpoints that a grant has included or that the holder has written, by lock name. */
+  checkpoints?: Map<string, Checkpoint>;
   /**
    * Whether the locks have been handed to the application. Until then, a lost session causes no
    * warning, and is closed without `gave_up`.
@@ -86,13 +89,18 @@ export class Session implements Renewable {
   #timer?: NodeJS.Timeout;
   #isLost = false;
   #closed?: Promise<void>;
-  /** The lock that a request is waiting for, and the function that ends the wait with a grant. */
-  #awaited?: { lock: string; grant: (response: Response<Grant>) => void };
+  /** Set while a release with a checkpoint is in progress. Never rejects. */
+  #lastWrite?: Promise<unknown>;
+  /**
+   * The lock that a request is waiting for, which is unset for any lock of a list, and the function
+   * that ends the wait with a grant.
+   */
+  #awaited?: { lock?: string; grant: (response: Response<Grant>) => void };
 
   /** Creates a session that the first call to `acquire` opens. */
-  constructor(context: Context, names: string[], ttlMs: number) {
+  constructor(context: Context, label: string, ttlMs: number) {
     this.ttlMs = ttlMs;
-    this.label = `the lock "${names.join('" + "')}"`;
+    this.label = label;
     this.#context = context;
     context.sessions.add(this);
   }
@@ -103,6 +111,7 @@ export class Session implements Renewable {
 
   get check(): LeaseCheck {
     const held = Array.from(this.fences, ([lock, fence]) => ({ lock, fence }));
+    if (this.#awaited && this.#awaited.lock === undefined) return { held, awaits_any: true };
     return { held, awaited: this.#awaited?.lock };
   }
 
@@ -170,7 +179,7 @@ export class Session implements Renewable {
    * behind a load balancer, or get no file descriptor.
    */
   waitFor(
-    lock: string,
+    lock: string | undefined,
     poll: (granted: AbortSignal) => Promise<Response<Grant>>,
   ): Promise<Response<Grant>> {
     const granted = new AbortController();
@@ -189,7 +198,7 @@ export class Session implements Renewable {
     // A loss is final even if this renewal succeeded: the holder may already have stopped its work.
     if (this.hasEnded) return;
     if (renewal.cause) return this.#lose(this.#lostError(`the session ended: ${renewal.cause}`));
-    if (renewal.missing?.length) {
+    if (renewal.missing?.length && !this.#lastWrite) {
       const reason = "the lease no longer exists, usually because an operator broke the lock";
       return this.#lose(this.#lostError(reason));
     }
@@ -203,15 +212,69 @@ export class Session implements Renewable {
       (this.#revoked ??= new AbortController()).abort(error);
     }
     const { granted } = renewal;
-    if (granted && granted.lock === this.#awaited?.lock) {
+    if (granted && this.#awaited && granted.lock === (this.#awaited.lock ?? granted.lock)) {
       this.#awaited.grant({ status: 200, body: granted, sentAt });
     }
   }
 
   /** Records a lease from the response to an acquire request. */
-  add(lock: string, { fence, index }: { fence: number; index?: number | null }): void {
+  add({ lock, fence, index, checkpoint, checkpoint_version }: Grant): void {
     this.fences.set(lock, fence);
     if (index != null) this.indexes.set(lock, index);
+    if (checkpoint_version) {
+      (this.checkpoints ??= new Map()).set(lock, new Checkpoint(checkpoint, checkpoint_version));
+    }
+  }
+
+  /** Writes the checkpoint of a lock, or deletes it if `text` is `undefined`. */
+  save(name: string, text: string | undefined, signal?: AbortSignal): Promise<void> {
+    const signals = [this.signal, signal];
+    const written = this.#write(name, text, (change) => {
+      const body = { session: this.id, fence: this.fences.get(name), ...change };
+      return { method: "PUT", path: `${lockPath(name)}/checkpoint`, body, signals };
+    });
+    return abortable(written, signals);
+  }
+
+  /** Releases the only lock with a last write. If that is refused, the lock stays held. */
+  async saveAndRelease(name: string, text: string): Promise<void> {
+    if (this.#lastWrite) throw new LockReleasedError(`${this.label} is being released`);
+    if (this.hasEnded) {
+      await this.release();
+      throw this.signal.reason;
+    }
+
+    let call!: Call;
+    const released = this.#write(name, text, (checkpoint) => {
+      const body = { session: this.id, fence: this.fences.get(name), checkpoint };
+      return (call = { method: "POST", path: `${lockPath(name)}/release`, body, isRelease: true });
+    }).finally(() => {
+      this.#lastWrite = undefined;
+      // The lock stays valid only if no attempt can have released it.
+      if (!this.hasEnded && !call.doubts) return;
+      this.fences.clear();
+      this.#close().catch(() => undefined);
+      this.#finish();
+    });
+    this.#lastWrite = released.catch(() => undefined);
+    await released;
+  }
+
+  async #write(
+    name: string,
+    text: string | undefined,
+    request: (change: object) => Call,
+  ): Promise<void> {
+    const checkpoint = this.checkpoints?.get(name) ?? new Checkpoint();
+    (this.checkpoints ??= new Map()).set(name, checkpoint);
+    try {
+      await checkpoint.write(this.#context.cluster, text, request);
+    } catch (error) {
+      if (!isRefused(error, "fence_stale", "session_gone")) throw error;
+      const loss = this.#lostError("the lease ended before the checkpoint was saved");
+      this.#lose(loss);
+      throw loss;
+    }
   }
 
   /** Records that a lease reaches its maximum hold time `ms` after `sentAt`. */
@@ -246,6 +309,7 @@ export class Session implements Renewable {
 
   /** Closes the session, unless its holder may still be working. Never rejects. */
   async onClientClosed(reason: unknown): Promise<void> {
+    if (this.#lastWrite) await this.#lastWrite;
     if (this.isHeld && !this.#closed) {
       this.#lose(
         new LockLostError(`${this.label} was lost: the client is closed`, { cause: reason }),
@@ -319,7 +383,8 @@ export class Session implements Renewable {
 
   /** Closes the session. That releases the locks, but cannot start a once-per period. */
   async #end(oncePerMs?: number): Promise<void> {
-    await undefined; // Let the caller abort the signal first.
+    // This always yields, which lets the caller abort the signal first.
+    await this.#lastWrite;
     if (!this.#opening?.doubts) return this.#context.liveness.remove(this.id);
     if (oncePerMs === undefined) return this.#delete();
     try {

@@ -45,7 +45,7 @@ async function cancellable(id, wait) {
 }
 
 async function acquire(command, signal) {
-  const { id, name, others, shared, permits } = command;
+  const { id, name, others, alternatives, shared, permits } = command;
   const options = {
     ttlMs: command.ttl_ms,
     waitMs: command.wait_ms,
@@ -57,12 +57,15 @@ async function acquire(command, signal) {
   let lock;
   if (command.do === "campaign") lock = await client.campaign(name, command.value, options);
   else if (others) lock = await client.lockAll([name, ...others], options);
+  else if (alternatives) lock = await client.lockAny([name, ...alternatives], options);
   else lock = await client.lock(name, options);
   locks.set(id, lock);
   report(id, lock.revoked, describeRevocation);
   report(id, lock.signal, describeLoss);
-  return { fence: lock.fence, index: lock.index };
+  return describe(lock);
 }
+
+const describe = ({ name, fence, index, checkpoint }) => ({ lock: name, fence, index, checkpoint });
 
 const release = ({ of, period_ms: oncePerMs }) => locks.get(of).release({ oncePerMs });
 
@@ -102,6 +105,9 @@ const commands = {
   cancel: ({ of }) => waits.get(of)?.abort(),
   release,
   complete: release,
+  save: ({ of, text }) => locks.get(of).save(text),
+  clear: ({ of }) => locks.get(of).clearCheckpoint(),
+  finish: ({ of, text }) => locks.get(of).saveAndRelease(text),
   block,
   count,
   worker: async ({ name }) => {
@@ -113,7 +119,7 @@ const commands = {
     // The engine keeps an object until the end of the task that has used it.
     setImmediate(vm.runInNewContext("gc"));
   },
-  state: ({ of }) => ({ valid: !locks.get(of).signal.aborted, fence: locks.get(of).fence }),
+  state: ({ of }) => ({ valid: !locks.get(of).signal.aborted, ...describe(locks.get(of)) }),
   close: () => client.close(),
 };
 
@@ -123,7 +129,8 @@ if (isMainThread) {
     const run = async () => commands[command.do](command);
     run().then(
       (answer) => write({ id: command.id, ...answer }),
-      (error) => write({ id: command.id, error: error.message }),
+      (error) =>
+        write({ id: command.id, error: error.message, is_lost: error instanceof LockLostError }),
     );
   }
   for (const lock of locks.values()) lock.release().catch(() => {});
