@@ -92,7 +92,7 @@ final class Acquisition {
     session = sessions.create(settings);
     if (result.isDone()) {
       sessions.discard(session);
-    } else if (names.size() == 1) {
+    } else if (request.isAny || names.size() == 1) {
       acquireNext();
     } else {
       var http = request.forAll(sessions.fieldsOf(session));
@@ -105,7 +105,7 @@ final class Acquisition {
    * in the same order, which prevents deadlocks between them.
    */
   private void acquireNext() {
-    if (session.fences().size() == names.size()) {
+    if (session.fences().size() == (request.isAny ? 1 : names.size())) {
       finish();
       return;
     }
@@ -132,8 +132,9 @@ final class Acquisition {
     }
   }
 
+  /** Returns the lock to wait for, or null for any lock of the list. */
   private String nextName() {
-    return names.get(session.fences().size());
+    return request.isAny ? null : names.get(session.fences().size());
   }
 
   /**

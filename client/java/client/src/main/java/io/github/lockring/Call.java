@@ -50,6 +50,7 @@ final class Call {
 
   private boolean waitsForLock;
   private boolean isRelease;
+  private boolean stopsAtQuota;
   private int retries;
   private long retryDeadline = Clock.FOREVER;
   private volatile CompletableFuture<?> attempt;
@@ -67,6 +68,13 @@ final class Call {
   static Call until(Cluster cluster, Request request, long deadline) {
     var call = new Call(cluster, request, Clock.FOREVER);
     call.retryDeadline = deadline + RETRY_TIMEOUT;
+    return call;
+  }
+
+  /** Creates a call that writes a checkpoint. A full storage quota fails it without a retry. */
+  static Call forCheckpoint(Cluster cluster, Request request) {
+    var call = new Call(cluster, request, 0);
+    call.stopsAtQuota = true;
     return call;
   }
 
@@ -150,7 +158,7 @@ final class Call {
 
     var node = cluster.pick();
     long sent = Clock.now();
-    long window = request.path().endsWith("/acquire") ? SECONDS.toNanos(CONFIRM_SECONDS) : 0;
+    long window = request.isAcquire() ? SECONDS.toNanos(CONFIRM_SECONDS) : 0;
     long timeout = waitsForLock ? WAIT_TIMEOUT : Node.TIMEOUT + window;
     String preference = waitsForLock ? "respond-async" : "respond-async, wait=" + CONFIRM_SECONDS;
     var exchange = node.requests.send(cluster.prepare(node, request, preference), timeout);
@@ -190,12 +198,16 @@ final class Call {
       // The request is still queued. Delay the next attempt, because a node that is shutting down
       // returns 202 immediately, which would cause a busy loop.
       Threads.after(backoff(0), this::send);
-    } else if (error == null || (error instanceof RefusedException e && !e.isTemporary())) {
+    } else if (error == null || (error instanceof RefusedException e && isFinal(e))) {
       cluster.served();
       Futures.settle(result, response, error);
     } else {
       retry(node, error);
     }
+  }
+
+  private boolean isFinal(RefusedException refusal) {
+    return !refusal.isTemporary() || (stopsAtQuota && refusal.isFull);
   }
 
   private void retry(Node node, Throwable error) {

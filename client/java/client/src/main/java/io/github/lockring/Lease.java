@@ -7,8 +7,10 @@ import java.time.Duration;
 import java.time.Instant;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.OptionalInt;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 
@@ -65,12 +67,14 @@ public final class Lease implements AutoCloseable {
   private final CompletableFuture<Revocation> revoked;
   private final Interrupter interrupter = new Interrupter();
   private final AtomicBoolean isClosed = new AtomicBoolean();
+  private final AtomicBoolean isReleasing = new AtomicBoolean();
 
-  Lease(Sessions sessions, Session session, LockRequest request) {
+  Lease(Sessions sessions, Session session, LockRequest requested) {
     this.sessions = sessions;
     this.session = session;
-    this.request = request;
     fences = session.fences();
+    var request = requested.isAny ? LockRequest.of(name()) : requested;
+    this.request = request;
     indexes = session.indexes();
     // These callbacks must not capture this object. The session would then keep the lease
     // reachable, and the client could never detect a lease that the application has leaked.
@@ -79,6 +83,19 @@ public final class Lease implements AutoCloseable {
     session.lost.thenRunAsync(interrupter::interruptAll, Threads.NOTICES);
     session.lost.thenAccept(reason -> Threads.warn(describeLoss(request, reason)));
     session.attach(this);
+  }
+
+  /**
+   * Returns the name of the lock. For {@link LockRequest#anyOf}, this is the lock that was granted.
+   *
+   * @throws IllegalStateException if the lease covers multiple locks
+   */
+  public String name() {
+    if (fences.size() > 1) {
+      throw new IllegalStateException(
+          request + " covers multiple locks; use a method that takes the name of one");
+    }
+    return fences.keySet().iterator().next();
   }
 
   /**
@@ -130,6 +147,122 @@ public final class Lease implements AutoCloseable {
     checkName(name);
     Integer index = indexes.get(name);
     return index == null ? OptionalInt.empty() : OptionalInt.of(index);
+  }
+
+  /**
+   * Returns the text that was last saved for the lock, by this holder or an earlier one.
+   *
+   * @throws IllegalStateException if the lease covers multiple locks
+   */
+  public Optional<String> checkpoint() {
+    return checkpoint(name());
+  }
+
+  /** Like {@link #checkpoint()}, for one of the lease's locks. */
+  public Optional<String> checkpoint(String name) {
+    checkName(name);
+    return session.checkpoint(name).text();
+  }
+
+  /**
+   * Stores a checkpoint for the next holder of the lock, and returns once it is durable. After an
+   * {@link UnavailableException} or an interrupt, the text may or may not have been saved, but it
+   * never overwrites a later one.
+   *
+   * @param text up to 4,096 bytes of UTF-8 without NUL
+   * @throws LockLostException if the lease has ended
+   * @throws RefusedException with the code {@code limit}, if the storage quota is full
+   * @throws IllegalStateException if the lease is closed, is not exclusive or covers multiple locks
+   */
+  public void save(String text) throws InterruptedException {
+    save(name(), text);
+  }
+
+  /** Like {@link #save(String)}, for one of the lease's locks. */
+  public void save(String name, String text) throws InterruptedException {
+    Futures.await(write(name, Checkpoint.check(text), Runnable::run));
+  }
+
+  /**
+   * Like {@link #save(String)}, but returns a future instead of blocking. Concurrent calls take
+   * effect in their order.
+   */
+  public CompletableFuture<Void> saveAsync(String text) {
+    return saveAsync(name(), text);
+  }
+
+  /** Like {@link #saveAsync(String)}, for one of the lease's locks. */
+  public CompletableFuture<Void> saveAsync(String name, String text) {
+    return write(name, Checkpoint.check(text), Threads.RESULTS);
+  }
+
+  /** Deletes the checkpoint. The exceptions are those of {@link #save(String)}. */
+  public void clearCheckpoint() throws InterruptedException {
+    clearCheckpoint(name());
+  }
+
+  /** Like {@link #clearCheckpoint()}, for one of the lease's locks. */
+  public void clearCheckpoint(String name) throws InterruptedException {
+    Futures.await(write(name, null, Runnable::run));
+  }
+
+  /**
+   * Like {@link #save(String)} followed by {@link #close}, but in one commit, and even if the
+   * calling thread is interrupted. Finish the work first, because the next holder can start before
+   * this method returns.
+   *
+   * <p>If the text is refused, the lease stays open. If the outcome is unknown, it is closed.
+   */
+  public void saveAndClose(String text) {
+    Checkpoint.check(text);
+    String name = name();
+    checkExclusive();
+    if (!isValid()) {
+      close();
+      throw ended();
+    }
+    if (!isReleasing.compareAndSet(false, true)) {
+      throw closed();
+    }
+
+    try {
+      Futures.join(sessions.releaseWith(session, name, fence(), text));
+    } catch (RefusedException e) {
+      throw e.hasEnded() ? ended() : e;
+    } finally {
+      if (!isValid()) {
+        isClosed.set(true);
+      }
+      isReleasing.set(false);
+    }
+  }
+
+  /** Starts a save, whose future {@code executor} completes. */
+  private CompletableFuture<Void> write(String name, String text, Executor executor) {
+    checkExclusive();
+    var saved = sessions.save(session, name, fence(name), text);
+    var result = new CompletableFuture<Void>();
+    result.whenComplete((done, error) -> saved.cancel(false));
+    saved
+        .whenComplete((done, error) -> session.loseIfEnded(error))
+        .whenCompleteAsync(
+            (done, error) ->
+                Futures.settle(result, null, error == null || isValid() ? error : ended()),
+            executor);
+    return result;
+  }
+
+  private void checkExclusive() {
+    if (!request.isExclusive()) {
+      throw new IllegalStateException(
+          request + " is not held exclusively, so its checkpoint is read-only");
+    }
+  }
+
+  /** Returns the exception for a lease that is no longer valid. */
+  private RuntimeException ended() {
+    String loss = session.loss();
+    return loss == null ? closed() : new LockLostException(describeLoss(request, loss));
   }
 
   private void checkName(String name) {

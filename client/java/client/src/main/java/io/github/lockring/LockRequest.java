@@ -9,6 +9,7 @@ import com.google.gson.JsonObject;
 import com.google.gson.JsonPrimitive;
 import java.time.Duration;
 import java.util.Arrays;
+import java.util.Collection;
 import java.util.Comparator;
 import java.util.List;
 import java.util.stream.Stream;
@@ -22,8 +23,13 @@ import java.util.stream.Stream;
  * }</pre>
  */
 public final class LockRequest {
+  private static final JsonElement EXCLUSIVE = new JsonPrimitive("exclusive");
+
   /** Whether this is an election campaign, which keeps waiting if an operator ends its session. */
   final boolean isCampaign;
+
+  /** Whether to acquire only one of the locks. */
+  final boolean isAny;
 
   private final List<String> names;
   private final JsonElement mode;
@@ -35,16 +41,7 @@ public final class LockRequest {
 
   private LockRequest(
       List<String> names,
-      JsonElement mode,
-      Duration lockDelay,
-      Duration ttl,
-      Duration maxHold,
-      String value) {
-    this(names, mode, lockDelay, ttl, maxHold, value, false);
-  }
-
-  private LockRequest(
-      List<String> names,
+      boolean isAny,
       JsonElement mode,
       Duration lockDelay,
       Duration ttl,
@@ -52,6 +49,7 @@ public final class LockRequest {
       String value,
       boolean isCampaign) {
     this.isCampaign = isCampaign;
+    this.isAny = isAny;
     this.names = names;
     this.mode = mode;
     this.lockDelay = lockDelay;
@@ -68,14 +66,39 @@ public final class LockRequest {
    * two such calls cannot deadlock.
    */
   public static LockRequest of(String... names) {
-    var checked = Stream.of(names).map(LockRequest::checkName).toList();
+    return create(Stream.of(names), false);
+  }
+
+  /**
+   * Creates a request for exactly one of 1 to 128 locks, exclusively. The caller gets the first
+   * lock in {@code names} that is free, or else waits for all of them and gets the first that
+   * becomes free. {@link Lease#name} returns that lock.
+   */
+  public static LockRequest anyOf(String... names) {
+    return create(Stream.of(names), true);
+  }
+
+  /** Like {@link #anyOf(String...)}, in the order of the collection. */
+  public static LockRequest anyOf(Collection<String> names) {
+    return create(names.stream(), true);
+  }
+
+  private static LockRequest create(Stream<String> names, boolean isAny) {
+    var checked = names.map(LockRequest::checkName).toList();
     long count = checked.stream().distinct().count();
     if (count == 0 || count > 128) {
       throw new IllegalArgumentException(
           "a request must contain between 1 and 128 locks, got " + count);
     }
-    return new LockRequest(
-        checked, new JsonPrimitive("exclusive"), Duration.ZERO, null, null, null);
+    return new LockRequest(checked, isAny, EXCLUSIVE, Duration.ZERO, null, null, null, false);
+  }
+
+  private LockRequest copy(
+      JsonElement mode, Duration lockDelay, Duration ttl, Duration maxHold, String value) {
+    if (isAny && mode != EXCLUSIVE) {
+      throw new IllegalArgumentException("a request from anyOf is always exclusive");
+    }
+    return new LockRequest(names, isAny, mode, lockDelay, ttl, maxHold, value, false);
   }
 
   /**
@@ -83,7 +106,7 @@ public final class LockRequest {
    * can hold a lock in shared mode, but not while a client holds the lock exclusively.
    */
   public LockRequest withSharedMode() {
-    return new LockRequest(names, new JsonPrimitive("shared"), lockDelay, ttl, maxHold, value);
+    return copy(new JsonPrimitive("shared"), lockDelay, ttl, maxHold, value);
   }
 
   /**
@@ -105,14 +128,14 @@ public final class LockRequest {
     var permits = new JsonObject();
     permits.addProperty("permits", count);
     permits.addProperty("of", total);
-    return new LockRequest(names, permits, lockDelay, ttl, maxHold, value);
+    return copy(permits, lockDelay, ttl, maxHold, value);
   }
 
   /**
    * Overrides the {@linkplain LockringClient.Builder#ttl(Duration) client's TTL} for this request.
    */
   public LockRequest withTtl(Duration ttl) {
-    return new LockRequest(names, mode, lockDelay, checkTtl(ttl), maxHold, value);
+    return copy(mode, lockDelay, checkTtl(ttl), maxHold, value);
   }
 
   /**
@@ -124,7 +147,7 @@ public final class LockRequest {
    */
   public LockRequest withLockDelay(Duration lockDelay) {
     checkRange("the lock delay", lockDelay, Duration.ZERO, Duration.ofMinutes(1));
-    return new LockRequest(names, mode, lockDelay, ttl, maxHold, value);
+    return copy(mode, lockDelay, ttl, maxHold, value);
   }
 
   /**
@@ -134,21 +157,21 @@ public final class LockRequest {
    */
   public LockRequest withMaxHold(Duration maxHold) {
     checkRange("the maximum hold time", maxHold, Duration.ofMillis(1), Duration.ofDays(30));
-    return new LockRequest(names, mode, lockDelay, ttl, maxHold, value);
+    return copy(mode, lockDelay, ttl, maxHold, value);
   }
 
   /**
    * Attaches a value of at most 1 KiB to the lease, which {@linkplain LockringClient#observe
    * observers} can read.
    *
-   * @throws IllegalArgumentException if this request contains multiple locks
+   * @throws IllegalArgumentException if this request acquires multiple locks
    */
   public LockRequest withValue(String value) {
-    if (sortedNames().size() > 1) {
+    if (!isAny && sortedNames().size() > 1) {
       throw new IllegalArgumentException(
           "a request with a value must contain exactly one lock, got " + this);
     }
-    return new LockRequest(names, mode, lockDelay, ttl, maxHold, requireNonNull(value, "value"));
+    return copy(mode, lockDelay, ttl, maxHold, requireNonNull(value, "value"));
   }
 
   /** Returns the names of the locks. */
@@ -159,7 +182,11 @@ public final class LockRequest {
 
   /** Marks the request as a campaign. Call this last, because the other methods reset the mark. */
   LockRequest asCampaign() {
-    return new LockRequest(names, mode, lockDelay, ttl, maxHold, value, true);
+    return new LockRequest(names, isAny, mode, lockDelay, ttl, maxHold, value, true);
+  }
+
+  boolean isExclusive() {
+    return mode == EXCLUSIVE;
   }
 
   /**
@@ -176,13 +203,20 @@ public final class LockRequest {
     return new Session.Settings(ttl == null ? defaultTtl : ttl, lockDelay);
   }
 
+  /** Returns the request for one lock. For {@link #anyOf}, {@code name} is null. */
   Request forOne(JsonObject session, String name, long waitMillis) {
     var body = body(session);
-    body.add("mode", mode);
     body.addProperty("wait_ms", waitMillis);
     if (value != null) {
       body.addProperty("value", value);
     }
+    if (isAny) {
+      var locks = new JsonArray();
+      names.stream().distinct().forEach(locks::add);
+      body.add("locks", locks);
+      return Request.post(Request.ACQUIRE_ANY_PATH, body);
+    }
+    body.add("mode", mode);
     return Request.post(Request.lockPath(name) + "/acquire", body);
   }
 

@@ -17,6 +17,12 @@ public final class RefusedException extends LockringException {
   /** Why the session ended, from the {@code cause} field of the response, or an empty string. */
   final String sessionEnd;
 
+  /** The checkpoint's current version, if the code is {@code version_stale}. */
+  final long version;
+
+  /** Whether the request would exceed a storage quota. */
+  final boolean isFull;
+
   /** Creates the exception, for example in a test. */
   public RefusedException(String code, String message) {
     super(message, null);
@@ -25,6 +31,8 @@ public final class RefusedException extends LockringException {
     delayCause = null;
     retryAfter = null;
     sessionEnd = "";
+    version = 0;
+    isFull = false;
   }
 
   RefusedException(JsonObject problem) {
@@ -38,6 +46,8 @@ public final class RefusedException extends LockringException {
             .map(millis -> Duration.ofMillis(millis.getAsLong()))
             .orElse(null);
     sessionEnd = Response.textOrEmpty(problem, "cause");
+    version = Response.optional(problem, "version").map(JsonElement::getAsLong).orElse(0L);
+    isFull = Response.textOrEmpty(problem, "limit").equals("stored_mib");
   }
 
   /** Returns the error code of the HTTP API, such as {@code forbidden}. */

@@ -8,10 +8,12 @@ import java.security.SecureRandom;
 import java.util.HexFormat;
 
 /**
- * An HTTP API request. {@link #post} and {@link #delete} generate an idempotency key, so that the
- * request takes effect only once, however often it is sent.
+ * An HTTP API request. A write has an idempotency key, so that the request takes effect only once,
+ * however often it is sent.
  */
 record Request(String method, String path, String body, String idempotencyKey) {
+  static final String ACQUIRE_ANY_PATH = "/v1/acquire-any";
+
   private static final SecureRandom RANDOM = new SecureRandom();
 
   /** Returns 32 random hex characters, for a session ID or an idempotency key. */
@@ -29,8 +31,16 @@ record Request(String method, String path, String body, String idempotencyKey) {
     return new Request("POST", path, body.toString(), randomId());
   }
 
+  static Request put(String path, JsonObject body) {
+    return new Request("PUT", path, body.toString(), randomId());
+  }
+
   static Request delete(String path) {
     return new Request("DELETE", path, null, randomId());
+  }
+
+  boolean isAcquire() {
+    return path.endsWith("/acquire") || path.equals(ACQUIRE_ANY_PATH);
   }
 
   int bytes() {

@@ -9,9 +9,11 @@ import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.BooleanSupplier;
 
@@ -28,8 +30,23 @@ final class Session {
   /** The settings with which a session is opened. */
   record Settings(Duration ttl, Duration lockDelay) {}
 
-  /** A request that waits for a lock. Completing {@code response} aborts the request. */
-  private record Wait(String lock, CompletableFuture<Response> response) {}
+  /**
+   * A request that waits for a lock, or for any lock of a list if {@code lock} is null. Completing
+   * {@code response} aborts the request.
+   */
+  private record Wait(String lock, CompletableFuture<Response> response) {
+    void addTo(JsonObject check) {
+      if (lock == null) {
+        check.addProperty("awaits_any", true);
+      } else {
+        check.addProperty("awaited", lock);
+      }
+    }
+
+    boolean isFor(JsonObject lease) {
+      return lock == null || lock.equals(lease.get("lock").getAsString());
+    }
+  }
 
   /** A session never returns to an earlier state. */
   enum State {
@@ -37,6 +54,8 @@ final class Session {
     LOST,
     CLOSED
   }
+
+  private static final CompletableFuture<?> NO_WRITE = completedFuture(null);
 
   final String id = Request.randomId();
   final Settings settings;
@@ -53,8 +72,16 @@ final class Session {
   /** Why the session ended in the cluster, or an empty string if no response has reported that. */
   volatile String cause = "";
 
+  /** Incomplete while a release with a checkpoint is in progress. Never fails. */
+  volatile CompletableFuture<?> lastWrite = NO_WRITE;
+
   private final Map<String, Long> fences = new HashMap<>();
   private final Map<String, Integer> indexes = new HashMap<>();
+  private final Map<String, Checkpoint> checkpoints = new HashMap<>();
+
+  /** The saves that have not ended, which fail when the session is lost or closed. */
+  private final Set<CompletableFuture<?>> saves = new HashSet<>();
+
   private State state = State.VALID;
   private String loss;
   private long expires = Clock.FOREVER;
@@ -129,6 +156,25 @@ final class Session {
     return Map.copyOf(indexes);
   }
 
+  synchronized Checkpoint checkpoint(String lock) {
+    return checkpoints.computeIfAbsent(lock, _ -> new Checkpoint(null, 0));
+  }
+
+  /** Registers a save, so that it is cancelled when this session ends. */
+  void addSave(CompletableFuture<?> save) {
+    synchronized (this) {
+      saves.add(save);
+    }
+    save.whenComplete((done, error) -> removeSave(save));
+    if (!isValid()) {
+      save.cancel(false);
+    }
+  }
+
+  private synchronized void removeSave(CompletableFuture<?> save) {
+    saves.remove(save);
+  }
+
   /**
    * Makes renewals look up a lock until {@code response} is complete, and completes it if a renewal
    * reports the grant first. The request may get stuck at a frozen node, which the health probes
@@ -150,7 +196,7 @@ final class Session {
         });
     var check = new JsonObject();
     check.add("held", held);
-    currentWait().ifPresent(it -> check.addProperty("awaited", it.lock()));
+    currentWait().ifPresent(it -> it.addTo(check));
     return check;
   }
 
@@ -189,6 +235,11 @@ final class Session {
         String name = lease.get("lock").getAsString();
         fences.put(name, lease.get("fence").getAsLong());
         Response.optional(lease, "index").ifPresent(index -> indexes.put(name, index.getAsInt()));
+        if (lease.has("checkpoint_version")) {
+          String text =
+              Response.optional(lease, "checkpoint").map(JsonElement::getAsString).orElse(null);
+          checkpoints.put(name, new Checkpoint(text, lease.get("checkpoint_version").getAsLong()));
+        }
       }
     }
     Response.optional(body, "hold_ends_in_ms")
@@ -206,7 +257,9 @@ final class Session {
     if (!cause.isEmpty()) {
       this.cause = cause;
       end(State.LOST, "the session ended: " + cause);
-    } else if (result.has("missing") && !result.getAsJsonArray("missing").isEmpty()) {
+    } else if (result.has("missing")
+        && !result.getAsJsonArray("missing").isEmpty()
+        && lastWrite.isDone()) {
       end(State.LOST, "the lease no longer exists, usually because an operator broke the lock");
     } else {
       Response.optional(result, "revoked")
@@ -223,7 +276,7 @@ final class Session {
   }
 
   private void endWait(Response renewal, JsonObject lease) {
-    var current = currentWait().filter(it -> it.lock().equals(lease.get("lock").getAsString()));
+    var current = currentWait().filter(it -> it.isFor(lease));
     if (current.isPresent()) {
       var grant = new Response(renewal.status(), lease, renewal.revision(), renewal.sent());
       current.get().response().complete(grant);
@@ -240,6 +293,13 @@ final class Session {
   void lose(String reason) {
     if (isValid()) {
       end(State.LOST, reason);
+    }
+  }
+
+  /** Reports the session as lost if the error of a write shows that its lease has ended. */
+  void loseIfEnded(Throwable error) {
+    if (Futures.cause(error) instanceof RefusedException e && e.hasEnded()) {
+      lose("the lease ended before the checkpoint was saved");
     }
   }
 
@@ -289,10 +349,11 @@ final class Session {
 
   /**
    * Moves to the state {@code next} unless the session is closed, and returns the previous state.
-   * If the session was valid, this cancels the current step, and reports a loss unless {@code
-   * reason} is null.
+   * If the session was valid, this cancels the current step and the saves, and reports a loss
+   * unless {@code reason} is null.
    */
   private State end(State next, String reason) {
+    List<CompletableFuture<?>> unfinished;
     synchronized (this) {
       var before = state;
       if (before != State.CLOSED) {
@@ -302,11 +363,13 @@ final class Session {
         return before;
       }
       loss = reason;
+      unfinished = List.copyOf(saves);
     }
     if (reason != null) {
       lost.complete(reason);
     }
     step.cancel(false);
+    unfinished.forEach(save -> save.cancel(false));
     return State.VALID;
   }
 

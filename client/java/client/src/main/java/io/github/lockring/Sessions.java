@@ -9,8 +9,11 @@ import com.google.gson.JsonObject;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Set;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Function;
 
 /** Manages a client's sessions: creates them, schedules their renewals, and closes them. */
 final class Sessions {
@@ -104,6 +107,57 @@ final class Sessions {
   }
 
   /**
+   * Writes the checkpoint of a lock, or deletes it if {@code text} is null. The future is cancelled
+   * when the session ends.
+   */
+  CompletableFuture<Void> save(Session session, String name, long fence, String text) {
+    if (!session.isValid()) {
+      return failedFuture(new CancellationException());
+    }
+    Function<JsonObject, CompletableFuture<Response>> send =
+        body -> {
+          body.addProperty("session", session.id);
+          body.addProperty("fence", fence);
+          var request = Request.put(Request.lockPath(name) + "/checkpoint", body);
+          return Call.forCheckpoint(cluster, request).start();
+        };
+    var saved = session.checkpoint(name).write(text, send);
+    session.addSave(saved);
+    return saved;
+  }
+
+  /**
+   * Releases the only lock of a session with a last write. The session stays valid only if no
+   * attempt can have released the lock.
+   */
+  CompletableFuture<Void> releaseWith(Session session, String name, long fence, String text) {
+    var ended = new CompletableFuture<Void>();
+    session.lastWrite = ended;
+    var last = new AtomicReference<Call>();
+    Function<JsonObject, CompletableFuture<Response>> send =
+        change -> {
+          var body = new JsonObject();
+          body.addProperty("session", session.id);
+          body.addProperty("fence", fence);
+          body.add("checkpoint", change);
+          var request = Request.post(Request.lockPath(name) + "/release", body);
+          last.set(Call.forCheckpoint(cluster, request));
+          return last.get().startRelease();
+        };
+    return session
+        .checkpoint(name)
+        .write(text, send)
+        .whenComplete(
+            (done, error) -> {
+              session.loseIfEnded(error);
+              if (last.get().mayHaveEffect() || !session.isValid()) {
+                release(session, Duration.ZERO);
+              }
+              ended.complete(null);
+            });
+  }
+
+  /**
    * Reports the held locks as lost, and closes all other sessions. The future completes when those
    * sessions are closed, or when none has been closed for 10 s.
    */
@@ -112,15 +166,19 @@ final class Sessions {
       isClosed = true;
     }
     for (var session : all) {
-      session.lose("the client is closed");
-      // The holder of a lease may still be working, so its session must stay in the cluster.
-      if (session.tryDiscard()) {
-        discard(session);
-      }
+      session.lastWrite.thenRun(() -> loseOrDiscard(session));
     }
     disconnectIfUnused();
     awaitProgress(Integer.MAX_VALUE);
     return drained.thenRun(this::warnIfUnconfirmed);
+  }
+
+  private void loseOrDiscard(Session session) {
+    session.lose("the client is closed");
+    // The holder of a lease may still be working, so its session must stay in the cluster.
+    if (session.tryDiscard()) {
+      discard(session);
+    }
   }
 
   private boolean isDrained() {

@@ -31,7 +31,13 @@ final class Adapter {
   private final Map<Integer, Held> held = new ConcurrentHashMap<>();
   private final ExecutorService threads = Executors.newCachedThreadPool();
 
-  private record Held(String name, Lease lease) {}
+  private record Held(String name, Lease lease) {
+    Map<String, Object> describe() {
+      var fields = new HashMap<String, Object>(Map.of("lock", name, "fence", lease.fence(name)));
+      lease.checkpoint(name).ifPresent(text -> fields.put("checkpoint", text));
+      return fields;
+    }
+  }
 
   public static void main(String[] args) {
     var adapter = new Adapter();
@@ -51,7 +57,7 @@ final class Adapter {
           try {
             answer(id, run(action, command));
           } catch (Exception e) {
-            answer(id, Map.of("error", e.toString()));
+            answer(id, Map.of("error", e.toString(), "is_lost", e instanceof LockLostException));
           }
         };
     switch (action) {
@@ -64,16 +70,21 @@ final class Adapter {
   private Map<String, ?> run(String action, JsonObject command) throws Exception {
     int of = command.has("of") ? command.get("of").getAsInt() : 0;
     String name = command.has("name") ? command.get("name").getAsString() : null;
+    String text = command.has("text") ? command.get("text").getAsString() : null;
     switch (action) {
       case "state" -> {
-        var lease = held.get(of).lease();
-        return Map.of("valid", lease.isValid(), "fence", lease.fence(held.get(of).name()));
+        var fields = held.get(of).describe();
+        fields.put("valid", held.get(of).lease().isValid());
+        return fields;
       }
       case "count" -> {
         return Map.of("overlaps", count(name, command));
       }
       case "release" -> held.get(of).lease().close();
       case "complete" -> held.get(of).lease().complete(millis(command, "period_ms"));
+      case "save" -> held.get(of).lease().save(held.get(of).name(), text);
+      case "clear" -> held.get(of).lease().clearCheckpoint(held.get(of).name());
+      case "finish" -> held.get(of).lease().saveAndClose(text);
       case "cancel" -> waits.get(of).cancel(false);
       case "drop" -> drop(of);
       case "worker" -> client.lock(name).close();
@@ -109,8 +120,8 @@ final class Adapter {
             answer(
                 id, wait.isCancelled() ? Map.of("cancelled", true) : Map.of("error", "" + error));
           } else {
-            held.put(id, new Held(name, lease));
-            var fields = new HashMap<String, Object>(Map.of("fence", lease.fence(name)));
+            held.put(id, new Held(command.has("others") ? name : lease.name(), lease));
+            var fields = held.get(id).describe();
             var index = command.has("others") ? lease.index(name) : lease.index();
             index.ifPresent(it -> fields.put("index", it));
             answer(id, fields);
@@ -122,10 +133,12 @@ final class Adapter {
 
   private static LockRequest request(String name, JsonObject command) {
     var names = new ArrayList<>(List.of(name));
-    if (command.has("others")) {
-      command.getAsJsonArray("others").forEach(other -> names.add(other.getAsString()));
+    boolean isAny = command.has("alternatives");
+    var more = command.getAsJsonArray(isAny ? "alternatives" : "others");
+    if (more != null) {
+      more.forEach(other -> names.add(other.getAsString()));
     }
-    var request = LockRequest.of(names.toArray(String[]::new));
+    var request = isAny ? LockRequest.anyOf(names) : LockRequest.of(names.toArray(String[]::new));
     for (String field : command.keySet()) {
       request =
           switch (field) {
