@@ -13,6 +13,7 @@ import threading
 import urllib.error
 import urllib.request
 from contextlib import contextmanager, nullcontext, suppress
+from http import HTTPStatus
 from pathlib import Path
 
 from program import SOON, Program, until
@@ -102,6 +103,17 @@ class Cluster:
                 return json.load(response)
 
         return until(answer)
+
+    def error_response(self, status, **fields):
+        """An error that a proxy can send in place of the leader."""
+        with urllib.request.urlopen(self.leader()["api"] + "/healthz", timeout=SOON) as response:
+            identity = response.headers["lockring-cluster"]
+
+        title = HTTPStatus(status).phrase
+        problem = {"type": "about:blank", "title": title, "status": status, "detail": title}
+        body = json.dumps({**problem, **fields})
+        head = f"HTTP/1.1 {status} {title}\r\nlockring-cluster: {identity}\r\nconnection: close"
+        return f"{head}\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
 
     def take_away(self, lock, how):
         """Does what an operator would: `how` is `break` or `revoke`."""

@@ -120,6 +120,7 @@ class Lock:
         answer = self.answer()
         assert "fence" in answer, answer
         self.fence = answer["fence"]
+        self.name = answer.get("lock", self.name)
         cluster = self.program.cluster
         for earlier in cluster.locks:
             if earlier.name == self.name:
@@ -132,7 +133,7 @@ class Lock:
 
     def send(self, action, **arguments):
         """Sends a command for this lock, and returns its id."""
-        self.is_given_up |= action in ("release", "drop", "complete")
+        self.is_given_up |= action in ("release", "drop", "complete", "finish")
         return self.program.send(action, of=self.id, **arguments)
 
     def run(self, action, **arguments):
@@ -142,6 +143,14 @@ class Lock:
     def release(self):
         answer = self.run("release")
         assert "error" not in answer, answer
+
+    def save(self, text):
+        answer = self.run("save", text=text)
+        assert "error" not in answer, answer
+
+    def checkpoint(self):
+        """The checkpoint that the handle reports."""
+        return self.run("state").get("checkpoint")
 
     def is_valid(self):
         state = self.run("state")

@@ -13,7 +13,9 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import checkpoints
 import features
+import pools
 import scenarios
 import sessions
 import surroundings
@@ -63,7 +65,7 @@ LIFE_FILES = {
 LIMITS = {"java": {*LIFE_FILES, "first_address_is_dead"}}
 SCENARIOS = {
     name: scenario
-    for module in (scenarios, surroundings, features, sessions, time_limits)
+    for module in (scenarios, surroundings, features, sessions, time_limits, checkpoints, pools)
     for name, scenario in inspect.getmembers(module, inspect.isfunction)
     if scenario.__module__ == module.__name__ and name[0] != "_"
 }

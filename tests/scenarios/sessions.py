@@ -301,22 +301,9 @@ def operator_ends_campaign(cluster):
 
 def _refusal(cluster, limit):
     """A response with status 429 for this limit, which asks for a retry at once."""
-    with urllib.request.urlopen(cluster.leader()["api"] + "/healthz", timeout=SOON) as response:
-        identity = response.headers["lockring-cluster"]
-
-    problem = {
-        "type": "about:blank",
-        "title": "Too Many Requests",
-        "status": 429,
-        "code": "limit",
-        "limit": limit,
-        "detail": "too many requests",
-        "certainty": "no_effect",
-        "retry_after_ms": 1,
-    }
-    body = json.dumps(problem)
-    headers = f"lockring-cluster: {identity}\r\ncontent-length: {len(body)}\r\nconnection: close"
-    return f"HTTP/1.1 429 Too Many Requests\r\n{headers}\r\n\r\n{body}".encode()
+    return cluster.error_response(
+        429, code="limit", limit=limit, certainty="no_effect", retry_after_ms=1
+    )
 
 
 def _end_waiter(cluster):
