@@ -78,7 +78,7 @@ final class Cluster {
     if (request.idempotencyKey() != null) {
       http.header("Idempotency-Key", request.idempotencyKey());
     }
-    if (request.path().endsWith("/acquire")) {
+    if (request.isAcquire()) {
       http.header("Prefer", preference);
     }
     if (request.body() == null) {
