@@ -20,12 +20,12 @@ from unittest import mock
 
 import httpx
 import uvicorn
-from cluster import ENDPOINTS, LONG, ROOT, wait_until
+from cluster import ENDPOINTS, LONG, ROOT, call, wait_until
 from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
 from websockets import ConnectionClosed
 
-from lockring import Client, Lease
+from lockring import Client, Lease, LockLost
 from lockring.asgi import App, Sharded
 
 
@@ -157,6 +157,31 @@ class FewKeysTest(unittest.TestCase):
             before = assign(range(30), members[:10])
             moves.append(len(before.items() - assign(range(30), members).items()))
         self.assertEqual(statistics.median(moves), 4)
+
+
+class ConsumerTest(unittest.TestCase):
+    def test_standby_continues_where_the_previous_owner_stopped(self) -> None:
+        messages = {"p": list(range(10)), "q": []}
+        handled: list[int] = []
+
+        def fetch(partition: str, offset: int) -> list[int]:
+            return messages[partition][offset : offset + 2]
+
+        def handle(batch: list[int]) -> None:
+            handled.extend(batch)
+            if len(handled) == 6:
+                call("POST", "/v1/locks/consumers%2Fpartitions%2Fp/break", {"reason": "test"})
+            elif batch[-1] == 9:
+                shutdown.set()
+
+        shutdown = threading.Event()
+        page = programs("docs/guides/partitions.md", fetch=fetch, handle=handle)
+        with Client(ENDPOINTS) as client, client.lock("consumers/partitions/q", ttl=LONG):
+            run = partial(page["run_one"], client, "consumers", "qp", page["consume"], shutdown)
+            self.assertRaises(LockLost, run)
+            run()
+        # The offset of the third batch was not saved.
+        self.assertEqual(handled, [0, 1, 2, 3, 4, 5, 4, 5, 6, 7, 8, 9])
 
 
 class RebalancingTest(unittest.TestCase):

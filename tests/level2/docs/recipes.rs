@@ -11,6 +11,7 @@ const RECIPES: &str = concat!(
     include_str!("../../../docs/guides/cron-jobs.md"),
     include_str!("../../../docs/guides/deployments.md"),
     include_str!("../../../docs/guides/semaphores.md"),
+    include_str!("../../../docs/concepts/checkpoints.md"),
     include_str!("../../../docs/guides/leader-election.md"),
     include_str!("../../../docs/guides/fencing-manually.md"),
     include_str!("../../../docs/guides/sharding.md"),
@@ -28,6 +29,7 @@ async fn recipes_work() {
         "creating the report",
         "migrating with fence",
         "released deploy/staging",
+        "importing page 2",
         "http://10.0.0.7:8025",
         "rows written: 1",
         "worker-1 serves customer-3",
@@ -146,6 +148,16 @@ async fn pool_recipes_are_safe_despite_pauses_and_clock_skew() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("pools.md"), page).unwrap();
     let blocks = snippets::blocks(page).chain([("python", include_str!("pools.py"))]);
+    snippets::run(blocks, directory.path(), &cluster.endpoints());
+}
+
+#[tokio::test]
+async fn short_recipes_keep_their_promises() {
+    let cluster = three_nodes().await;
+    let page = include_str!("../../../docs/guides/recipes.md");
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("recipes.md"), page).unwrap();
+    let blocks = iter::once(("python", include_str!("short_recipes.py")));
     snippets::run(blocks, directory.path(), &cluster.endpoints());
 }
 

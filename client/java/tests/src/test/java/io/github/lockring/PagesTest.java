@@ -100,6 +100,24 @@ class PagesTest {
   }
 
   @Test
+  void examplesForPoolsAndCheckpointsRun() throws Exception {
+    var client = node.client();
+    try (var lease = client.lock(LockRequest.anyOf("accounts/a", "accounts/b"))) {
+      assertEquals("accounts/a", lease.name());
+    }
+
+    for (int run = 0; run < 2; run++) {
+      try (var lease = client.lock("shards/7")) {
+        long offset = lease.checkpoint().map(Long::parseLong).orElse(0L);
+        lease.save(Long.toString(offset + 1)); // throws a LockLostException if the lock is gone
+      }
+    }
+    try (var lease = client.lock("shards/7")) {
+      assertEquals("2", lease.checkpoint().orElseThrow());
+    }
+  }
+
+  @Test
   void exampleForElectionsRuns() throws Exception {
     var client = node.client();
     var observer = client.observe("scheduler");
