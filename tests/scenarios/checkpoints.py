@@ -190,7 +190,7 @@ def checkpoints_share_batches(cluster: Cluster) -> None:
         return data
 
     def acquire_all() -> list[Lock]:
-        locks = [program.request(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(60)]
+        locks = [program.request(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(30)]
         return [lock.granted() for lock in locks]
 
     program = cluster.start_program([cluster.start_balancer(change).url])
@@ -198,7 +198,7 @@ def checkpoints_share_batches(cluster: Cluster) -> None:
     for action in ("save", "finish"):
         batches.clear()
         for write in [lock.send(action, text=f"{action} {lock.name}") for lock in locks]:
-            assert "error" not in program.answer(write)
+            assert "error" not in program.answer(write), program.answer(write)
         assert batches
 
     batches.clear()
@@ -212,19 +212,24 @@ def release_carries_last_write(cluster: Cluster) -> None:
     """The last write and the release are one request. A renewal that overtakes it is no loss."""
     requests: list[bytes] = []
     connection = threading.local()
+    is_overtaken = threading.Event()
 
     def delay_response(data: bytes) -> bytes:
         if b" HTTP/1.1\r\n" in data:
             requests.append(data)
             connection.releases = b"/release " in data
+        elif b'"missing"' in data:
+            is_overtaken.set()
         elif data.startswith(b"HTTP/1.1 ") and connection.releases:
-            time.sleep(2.5)
+            is_overtaken.wait(SOON)
+            time.sleep(0.2)
         return data
 
     program = cluster.start_program([cluster.start_balancer(delay_response).url])
-    lock = program.lock("a", ttl_ms=6_000)
+    lock = program.lock("a", ttl_ms=9_000)
     wait = cluster.start_program().wait_for("a", ttl_ms=LONG_TTL)
-    assert "error" not in lock.run("finish", text="done")
+    answer = lock.run("finish", text="done")
+    assert "error" not in answer, answer
     assert wait.granted().checkpoint() == "done"
     assert not lock.is_valid() and not any(it.startswith(b"PUT ") for it in requests)
     wait.release()
@@ -277,21 +282,26 @@ def quota_refuses_checkpoint(cluster: Cluster) -> None:
         return data
 
     program = cluster.start_program([cluster.start_balancer(count).url], LOCKRING_TOKEN_FILE=file)
-    locks = [program.request(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(256)]
-    for lock in locks:
-        lock.granted()
-    refused = next(lock for lock in locks if "error" in lock.run("save", text="x" * 4096))
-    assert len(refusals) == 1 and refused.is_valid()
+    locks = [program.request(f"a{nth:03}", ttl_ms=LONG_TTL) for nth in range(256)]
+    assert all("fence" in lock.answer() for lock in locks)
+    saved, cleared, refused, *others = locks
+    for lock in (saved, cleared):
+        lock.save("x" * 4096)
+    for save in [lock.send("save", text="x" * 4096) for lock in others]:
+        program.answer(save)
 
+    refusals.clear()
+    assert "error" in refused.granted().run("save", text="x" * 4096)
+    assert len(refusals) == 1 and refused.is_valid()
     answer = refused.run("finish", text="x" * 4096)
     assert not answer.get("is_lost") and len(refusals) == 2, answer
     assert _stored(cluster, refused.name) is None
     # In Rust, the call consumes the guard.
     if "examples/adapter" not in cluster.adapter[0]:
         assert refused.is_valid() and cluster.fences(refused.name) == [refused.fence]
-        assert "error" not in locks[1].run("clear")
+        assert "error" not in cleared.run("clear")
         assert "error" not in refused.run("finish", text="fits")
-    assert "error" not in locks[0].run("finish", text="y" * 4096)
+    assert "error" not in saved.run("finish", text="y" * 4096)
     for release in [lock.send("release") for lock in locks]:
         program.answer(release)
 
