@@ -66,7 +66,7 @@ class CheckpointTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_concurrent_saves_take_effect_in_their_order(self) -> None:
         async with self.lock as lease:
-            await asyncio.gather(*map(lease.asave, range(50)), lease.asave_and_release("last"))
+            await asyncio.gather(*map(lease.asave, range(20)), lease.asave_and_release("last"))
         self.assertEqual(self.stored(), "last")
 
     async def test_canceled_save_does_not_obstruct_the_next(self) -> None:

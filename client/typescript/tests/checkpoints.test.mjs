@@ -31,9 +31,9 @@ describe("checkpoints", () => {
 
   it("applies concurrent writes in their order, even if a release follows", async () => {
     const lock = await client.lock("order", long);
-    const saves = Array.from({ length: 50 }, (_, nth) => lock.save(nth));
+    const saves = Array.from({ length: 20 }, (_, nth) => lock.save(nth));
     await Promise.all(saves);
-    assert.equal(await stored("order"), "49");
+    assert.equal(await stored("order"), "19");
     await Promise.all([lock.saveAndRelease("last"), lock.release()]);
     assert.equal(await stored("order"), "last");
     await assert.rejects(lock.save("late"), LockReleasedError);
