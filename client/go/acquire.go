@@ -416,7 +416,7 @@ func (s *session) acquireOne(ctx context.Context, path, name string, body acquir
 }
 
 // request sends an acquire request, which also opens the session if that is not open yet, and
-// records the grant. name is the first lock for LockAny, and empty for a request for multiple locks.
+// records the grant. name is the first lock for LockAny, and empty for POST /v1/acquire.
 func (s *session) request(ctx context.Context, path, name string, body acquireRequest) (err error) {
 	c := s.client
 	var response grant

@@ -83,9 +83,9 @@ export class Client {
   }
 
   /**
-   * Like `lock`, but acquires exactly one of up to 128 locks, exclusively. The caller gets the first
-   * lock in `names` that is free, or else waits for all of them and gets the first that becomes
-   * free. `Lock.name` is that lock.
+   * Like `lock`, but acquires exactly one of up to 128 locks, exclusively. The caller gets the
+   * first lock in `names` that is free, or else waits for all of them and gets the first that
+   * becomes free. `Lock.name` is that lock.
    */
   lockAny(names: readonly string[], options: Omit<LockOptions, "mode"> = {}): Promise<Lock> {
     return this.#acquire("any", names, options);
