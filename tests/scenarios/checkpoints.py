@@ -221,7 +221,9 @@ def release_carries_last_write(cluster: Cluster) -> None:
         elif b'"missing"' in data:
             is_overtaken.set()
         elif data.startswith(b"HTTP/1.1 ") and connection.releases:
-            is_overtaken.wait(SOON)
+            # A client may also stop renewing the session, so the wait is limited.
+            is_overtaken.wait(4)
+            is_overtaken.set()
             time.sleep(0.2)
         return data
 
