@@ -190,7 +190,7 @@ def checkpoints_share_batches(cluster: Cluster) -> None:
         return data
 
     def acquire_all() -> list[Lock]:
-        locks = [program.request(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(30)]
+        locks = [program.request(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(100)]
         return [lock.granted() for lock in locks]
 
     program = cluster.start_program([cluster.start_balancer(change).url])
