@@ -326,6 +326,7 @@ impl Client {
             let save = save.clone();
             let body = to_json(&SaveCheckpoint { version, ..save });
             let mut request = transport.request(Method::Put, path.clone(), body);
+            request.stops_at_quota = true;
             async move { Ok(transport.call(&mut request, from_json).await?.body) }
         })
         .await

@@ -89,6 +89,7 @@ async fn send(
     sessions.spawn(async move {
         let transport = &alive.transport;
         let mut request = transport.request(Method::Put, path, to_json(&body));
+        request.stops_at_quota = true;
         let result = transport
             .call_until(&mut request, from_json, caller.closed())
             .await;

@@ -157,6 +157,11 @@ impl Transport {
                 true
             }
             Retry::Never => false,
+            Retry::Later
+                if request.stops_at_quota && problem.limit.as_deref() == Some("stored_mib") =>
+            {
+                false
+            }
             // Without `retry_after_ms`, the server does not expect a retry to succeed. Keep the
             // idempotency key, because a gateway may have sent another copy of this attempt, and
             // the cluster must recognize that copy as a duplicate if it arrives late.

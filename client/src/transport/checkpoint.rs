@@ -44,6 +44,7 @@ impl Transport {
                 write.version = version;
             }
             let mut request = self.request(Method::Post, route::release(lock), to_json(&release));
+            request.stops_at_quota = release.checkpoint.is_some();
             async move { Ok(self.call(&mut request, from_json).await?.body) }
         })
         .await

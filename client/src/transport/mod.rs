@@ -99,6 +99,7 @@ impl Transport {
             body,
             wait: Wait::No,
             checks_health: true,
+            stops_at_quota: false,
             pool: Pool::Shared,
             effect: None,
             timeout: self.timeouts.call,

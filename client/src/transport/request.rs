@@ -64,6 +64,8 @@ pub(crate) struct Request {
     pub(crate) wait: Wait,
     /// Whether to detect an unresponsive server with health checks while the request waits.
     pub(crate) checks_health: bool,
+    /// Whether a full quota for stored state fails the request, instead of causing a retry.
+    pub(crate) stops_at_quota: bool,
     pub(crate) pool: Pool,
     /// For a request that opens a session: set while one of its attempts may take or may have taken
     /// effect. The session must then be closed, even if the request's future is dropped.

@@ -8,7 +8,7 @@ use super::waits::begin;
 
 const ANY: &str = "/v1/acquire-any";
 const KEY: &str = "c0a8f1d2e3b4a5968778695a4b3c2d1e";
-const WAIT: &str = r#"{"locks":["a","b"],"wait_ms":60000}"#;
+const WAIT: &str = r#"{"locks":["a","b"],"wait_ms":20000}"#;
 
 async fn any(node: &Node, body: Value) -> Response {
     node.post(ANY, &body.to_string()).await
@@ -45,7 +45,7 @@ async fn waiting_request_keeps_its_turn_and_leaves_the_other_queues() {
     let (session, fence) = node.hold("b").await;
     let mut waiting = begin(&node, ANY, "", WAIT).await;
     until_queued(&node, "b", 1).await;
-    let _later = begin(&node, "/v1/locks/b/acquire", "", r#"{"wait_ms":60000}"#).await;
+    let _later = begin(&node, "/v1/locks/b/acquire", "", r#"{"wait_ms":20000}"#).await;
     until_queued(&node, "b", 2).await;
 
     node.release("b", &session, fence).await.success(200);

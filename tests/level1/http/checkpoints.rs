@@ -113,7 +113,7 @@ async fn late_write_does_not_overwrite_a_newer_one() {
 async fn release_with_a_write_reaches_the_next_waiter() {
     let node = Node::alone().await;
     let (session, fence) = node.hold("l").await;
-    let mut waiting = begin(&node, "/v1/locks/l/acquire", "", r#"{"wait_ms":60000}"#).await;
+    let mut waiting = begin(&node, "/v1/locks/l/acquire", "", r#"{"wait_ms":20000}"#).await;
     node.lock_until("l", |lock| lock["queue_total"] == 1).await;
 
     let release = async |version: u64| {

@@ -209,6 +209,8 @@ fn may_become(place: &str, name: &str, was: &Value, is: &Value) -> bool {
         "type" if is_response => !is.is_null() && has_all(was, is),
         "type" => has_all(is, was),
         "required" => *is == is_response,
+        // An integer without a format could already have any size.
+        "format" => was.is_null() && is == "int64",
         "maximum" | "maxLength" | "maxItems" | "maxProperties" => {
             is_response || is.is_null() || was.as_u64().is_some_and(|was| is.as_u64() > Some(was))
         }
