@@ -312,6 +312,22 @@ impl Client {
         }
     }
 
+    /// Renews a session, and returns for how long it has held `lock`, if it holds it.
+    #[doc(hidden)]
+    pub async fn held_for(
+        &self,
+        session: SessionId,
+        lock: &str,
+    ) -> Result<Option<Duration>, Error> {
+        self.sessions().check_open()?;
+        let transport = self.transport();
+        let mut request = transport.request_without_key(Method::Post, route::renew(session));
+        request.body = to_json(&serde_json::json!({ "awaited": lock }));
+        let renewed: Renewed = transport.call(&mut request, from_json).await?.body;
+        let held_ms = renewed.granted.and_then(|lease| lease.held_ms);
+        Ok(held_ms.map(Duration::from_millis))
+    }
+
     /// Writes a checkpoint in a raw session. If the version is stale, uses the current one.
     #[doc(hidden)]
     pub async fn save_checkpoint(

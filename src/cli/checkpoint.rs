@@ -1,6 +1,6 @@
 //! `lockring checkpoint`
 
-use clap::{Args, Subcommand};
+use clap::{ArgAction, Args, Subcommand};
 use lockring_client::Client;
 use lockring_client::wire::{self, CheckpointText, CheckpointsQuery, Fence, SessionId};
 
@@ -36,7 +36,9 @@ enum Command {
     /// Under `lockring exec`, no options are needed. If the command fails with code 5, the
     /// checkpoint may still be saved, but never after a later save has succeeded.
     ///
-    /// Exits with code 4 if the lease has ended.
+    /// Exits with code 4 if the lease has ended, or if the quota for stored state is full.
+    // `-h` would match any text that starts with these characters.
+    #[command(disable_help_flag = true)]
     Save(Save),
     /// Delete the checkpoint of a lock that you hold
     Clear(Holder),
@@ -56,8 +58,11 @@ enum Command {
 #[derive(Debug, Args)]
 struct Save {
     /// New checkpoint
-    #[arg(allow_negative_numbers = true)]
+    #[arg(allow_hyphen_values = true)]
     text: String,
+    /// Print help
+    #[arg(long, action = ArgAction::HelpLong)]
+    help: Option<bool>,
     #[command(flatten)]
     holder: Holder,
 }
@@ -130,6 +135,18 @@ pub(super) fn parse_text(text: &str) -> Result<CheckpointText, Exit> {
 
 impl Holder {
     async fn write(self, text: Option<CheckpointText>) -> anyhow::Result<()> {
+        let inherited = |variable| std::env::var(variable).ok();
+        if inherited("LOCKRING_FENCE") == Some(self.fence.to_string())
+            && let Some(held) = inherited("LOCKRING_LOCK").filter(|held| *held != self.lock)
+        {
+            let lock = &self.lock;
+            let message = format!(
+                "the lease in the environment is on {held}; for {lock}, also give its --session \
+                 and --fence"
+            );
+            return Err(Exit::usage(message).into());
+        }
+
         let request = wire::SaveCheckpoint {
             session: self.session,
             fence: Fence::claimed(self.fence),

@@ -36,6 +36,7 @@ pub(super) struct Endpoints {
     /// Access token, if the cluster requires one
     #[arg(long, env = unless_empty("LOCKRING_TOKEN"), help_heading = HEADING)]
     #[arg(hide_env_values = true)]
+    #[serde(skip)]
     pub(super) token: Option<String>,
     /// Read the access token from a file; safer than --token, which other local users can see
     #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_TOKEN_FILE"))]
@@ -127,10 +128,13 @@ impl Endpoints {
     }
 
     /// Returns the environment variable with which [`Self::or_those_of_exec`] finds these options.
+    /// It has no access token, which the user may want to withhold from the command.
     #[cfg(target_os = "linux")]
     pub(super) fn to_variable(&self) -> anyhow::Result<(&'static str, String)> {
-        // The command may change its working directory.
         let mut own = self.clone();
+        // A pipe has already been read.
+        own.token_file.take_if(|path| !path.is_file());
+        // The command may change its working directory.
         let files = [
             &mut own.token_file,
             &mut own.cacert,
@@ -156,7 +160,8 @@ impl Endpoints {
             let is_default = Self::of_environment()? == *self;
             let is_own = std::env::var("LOCKRING_SESSION").ok()? == session.to_string();
             let options = serde_json::from_str(&std::env::var(EXEC_CONNECTION).ok()?).ok()?;
-            (is_default && is_own).then_some(options)
+            let token = self.token.clone();
+            (is_default && is_own).then_some(Self { token, ..options })
         };
         of_exec().unwrap_or_else(|| self.clone())
     }

@@ -16,7 +16,8 @@ Examples:
   lockring release shards/7 --session $session --fence 41 --checkpoint 1700
 
 Exits with code 4 if the lease had already ended. In that case, another client may have held the
-lock in the meantime.")]
+lock in the meantime. With --checkpoint, code 4 can also mean that the quota for stored state is
+full, and that the lock is still held.")]
 pub(super) struct Release {
     /// Lock name
     name: String,

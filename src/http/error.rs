@@ -429,10 +429,15 @@ fn limit_reached(name: &str, detail: String) -> ErrorResponse {
         .with_retry_after()
 }
 
+/// Whether a field may contain a checkpoint. Errors omit its value, because it can be a secret and
+/// clients log errors.
+pub(super) fn is_checkpoint(field: &str) -> bool {
+    field == "text" || field.starts_with("checkpoint")
+}
+
 /// Builds an `invalid` error with the standard message. `bound` completes "`field` must be …".
 fn must_be(field: &str, value: &str, bound: String) -> ErrorResponse {
-    // A checkpoint can be a secret, and clients log errors.
-    if field == "text" || field.starts_with("checkpoint") {
+    if is_checkpoint(field) {
         let detail = format!("`{field}` must be {bound}");
         return invalid(field, "", bound, detail);
     }

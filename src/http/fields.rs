@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::error::{ApiError, invalid, truncate};
+use super::error::{ApiError, invalid, is_checkpoint, truncate};
 
 /// The maximum number of entries in any list or object of a valid request. The longest valid list
 /// contains one range for each slot of a ring.
@@ -108,7 +108,8 @@ impl Fields<'_> {
                      upgrade of all nodes first",
                     truncate(&field)
                 );
-                invalid(&field, &value, one_of(known), detail).into()
+                let value = if is_checkpoint(&field) { "" } else { &value };
+                invalid(&field, value, one_of(known), detail).into()
             }
             // An invalid element of a list is reported with the name of the list. For example,
             // `sessions[2]` becomes `sessions`.

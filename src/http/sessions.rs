@@ -168,18 +168,21 @@ fn awaited_lease(
     session: SessionId,
     lock: Option<LockName>,
 ) -> Option<wire::GrantedLease> {
-    let (hold_until, mut lease) = service.view(|machine| {
+    let (since, hold_until, mut lease) = service.view(|machine| {
         let lock = lock.or_else(|| machine.locks_held_by(session).next().cloned())?;
         let grant = machine.lease(session, &lock)?;
+        let since = machine.held_since(session, &lock)?;
         let row = LeaseRow {
             lock,
             mode: grant.mode,
             index: grant.index,
             fence: grant.fence,
         };
-        Some((grant.hold_until, granted_lease(machine, row)))
+        Some((since, grant.hold_until, granted_lease(machine, row)))
     })?;
-    lease.hold_ends_in_ms = hold_until.map(|until| until.ms_since(service.now()));
+    let now = service.now();
+    lease.hold_ends_in_ms = hold_until.map(|until| until.ms_since(now));
+    lease.held_ms = Some(now.ms_since(since));
     Some(lease)
 }
 

@@ -76,6 +76,7 @@ pub(super) fn granted_lease(machine: &Machine, row: LeaseRow) -> wire::GrantedLe
         index: row.index,
         fence: row.fence,
         hold_ends_in_ms: None,
+        held_ms: None,
         checkpoint,
         checkpoint_version,
     }

@@ -309,6 +309,7 @@ impl Cluster {
                 hold_ends_in_ms: grant
                     .hold_until
                     .map(|end| end.ms_since(self.machine.clock())),
+                held_ms: None,
                 checkpoint: None,
                 checkpoint_version: None,
             })

@@ -69,6 +69,7 @@ impl Grant for Granted {
             index: self.index,
             fence: self.fence,
             hold_ends_in_ms: self.hold_ends_in_ms,
+            held_ms: None,
             checkpoint: self.checkpoint,
             checkpoint_version: self.checkpoint_version,
         }]

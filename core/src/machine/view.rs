@@ -196,6 +196,12 @@ impl Machine {
         Some(grant_of(lease, self.sessions.get(session)?))
     }
 
+    /// Returns when the session's lease on the lock was granted.
+    #[must_use]
+    pub fn held_since(&self, session: SessionId, lock: &LockName) -> Option<ClusterTime> {
+        Some(self.locks.lease_of(session, lock)?.since())
+    }
+
     /// Returns whether the lock has a lease with this fencing token. This checks all holders,
     /// whereas [`LockView::holders`] lists only the first [`LISTED_MAX`].
     #[must_use]

@@ -145,7 +145,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// LOCKRING_CHECKPOINT contains the lock's checkpoint, and is unset if the lock has none. The
 /// command can save a new checkpoint with `lockring checkpoint save TEXT`, which finds the
-/// connection options of exec, including the access token, in LOCKRING_EXEC_CONNECTION.
+/// connection options of exec, except for --token, in LOCKRING_EXEC_CONNECTION.
 ///
 /// With --permits 1/N, exec also sets LOCKRING_INDEX to the permit's index: a number from 0 to N-1
 /// that is unique among the current holders of the semaphore. In all other modes, LOCKRING_INDEX is
@@ -400,7 +400,7 @@ impl Exec {
             if !self.may_release(result) {
                 cooldown = cooldown.max(self.lock_delay);
             }
-            cooldown::release(&client, guard, granted_at.elapsed() + cooldown, result).await;
+            cooldown::release(&client, guard, granted_at, cooldown, result).await;
             return Ok(result);
         }
 

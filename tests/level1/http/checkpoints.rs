@@ -147,6 +147,11 @@ async fn text_has_at_most_4096_bytes_and_no_nul() {
         assert!(!problem.to_string().contains("secret"), "{problem}");
     }
 
+    let misnamed = json!({"session": lease.0, "fence": lease.1, "checkpoint": "secret"});
+    let refused = node.call("PUT", PATH, &misnamed.to_string()).await;
+    let problem = refused.problem(422, "invalid");
+    assert!(!problem.to_string().contains("secret"), "{problem}");
+
     let mut version = 0;
     for text in ["\u{1}".repeat(4096), String::new()] {
         version = save(&node, &lease, version, Some(&text)).await;

@@ -48,6 +48,32 @@ async fn job_continues_from_its_checkpoint_after_a_restart_of_all_nodes() {
 }
 
 #[tokio::test]
+async fn job_saves_any_text_but_only_for_its_own_lock() {
+    let cluster = one_node().await;
+    for text in ["-h", "-hello", "-5 apples"] {
+        let saved = exec(&cluster, &format!(r#""$0" checkpoint save '{text}'"#));
+        assert!(saved.status.success(), "{saved:?}");
+        let shown = run(&cluster, "checkpoint show job").await;
+        assert_eq!(shown, (format!("{text}\n"), 0));
+    }
+    let other = exec(&cluster, r#""$0" checkpoint save --lock outer 1"#);
+    assert_eq!(other.status.code(), Some(2), "{other:?}");
+}
+
+#[tokio::test]
+async fn job_inherits_no_access_token_from_the_command_line() {
+    let cluster = one_node().await;
+    let output = lockring_command()
+        .args(["exec", "job", "--endpoints", &cluster.endpoints().join(",")])
+        .args(["--token", "top-secret", "--", "env"])
+        .output()
+        .unwrap();
+    let environment = String::from_utf8_lossy(&output.stdout);
+    assert!(environment.contains("LOCKRING_FENCE="), "{output:?}");
+    assert!(!environment.contains("top-secret"), "{output:?}");
+}
+
+#[tokio::test]
 async fn guard_saves_until_its_lock_is_lost() {
     let cluster = one_node().await;
     let client = Client::new(cluster.endpoints()).unwrap();

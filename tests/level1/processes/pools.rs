@@ -1,10 +1,12 @@
 //! Any free lock of a list, through the command line and the client crate.
 
 use std::process::Output;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jepsen_lite::Cluster;
 use lockring_client::Client;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::sleep;
 
 use crate::support::calls::{Caller, LONG};
 use crate::support::{lockring_command, one_node, three_nodes};
@@ -38,6 +40,39 @@ async fn caller_waits_for_the_end_of_a_cooldown() {
         let output = exec(&cluster, "--any a,b --once-per 1s --wait 1m", 7);
         assert_eq!(output.status.code(), Some(7), "{output:?}");
     }
+}
+
+#[tokio::test]
+async fn cooldown_is_complete_although_the_grant_arrives_late() {
+    let cluster = one_node().await;
+    let client = Client::new(cluster.endpoints()).unwrap();
+    let held = client.lock("a").ttl(LONG).await.unwrap();
+    let mut late = lockring_command()
+        .args(["exec", "--endpoints", &cluster.endpoints().join(",")])
+        .args("--any a --once-per 1h --wait 5m --ttl 5m -- true".split(' '))
+        .spawn()
+        .unwrap();
+    let signal = |signal| kill_process(Pid::from_child(&late), signal).unwrap();
+    Caller::of(&cluster).wait_queued("a", 1).await;
+
+    signal(Signal::STOP);
+    held.release().await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    let resumed = Instant::now();
+    signal(Signal::CONT);
+    assert!(late.wait().unwrap().success());
+
+    let left = client.get_lock("a").await.unwrap().delayed_for_ms.unwrap();
+    let cooldown = resumed.elapsed() + Duration::from_millis(left);
+    assert!(cooldown > Duration::from_secs(3599), "{cooldown:?}");
+}
+
+#[tokio::test]
+async fn exec_rejects_whitespace_around_a_name_of_a_list() {
+    let cluster = one_node().await;
+    let output = exec(&cluster, "--any a,\tb", 0);
+    assert_eq!(output.status.code(), Some(120), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--any-lock"));
 }
 
 #[tokio::test]
