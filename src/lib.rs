@@ -15,6 +15,7 @@ pub mod random;
 pub mod trace;
 mod log_queue;
 mod duration;
+mod pattern;
 mod program;
 mod watch;
 #[expect(clippy::disallowed_methods, reason = "measures long steps")]

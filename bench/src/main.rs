@@ -13,8 +13,8 @@
 //!      └─ results    stores the measurements of all rounds for `table` and `plots`
 //! ```
 //!
-//! All clients run on one thread, which leaves the other CPUs to the servers. Only one system is under
-//! load at a time, and each starts with empty data directories in each round.
+//! All clients run on one thread, which leaves the other CPUs to the servers. Only one system is
+//! under load at a time, and each starts with empty data directories in each round.
 
 mod latency_proxy;
 mod machine;

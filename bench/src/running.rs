@@ -26,14 +26,16 @@ impl<C: Cluster> Running for (C, Servers) {
     fn run(&mut self, workload: Workload, scale: Scale) -> LocalBoxFuture<'_, Result<Figures>> {
         let (cluster, servers) = self;
         Box::pin(async move {
-            // The file system frees the blocks of deleted files asynchronously. That can delay every
-            // fsync on the disk by 40 ms, which is enough to determine a p99 latency.
+            // The file system frees the blocks of deleted files asynchronously. That can delay
+            // every fsync on the disk by 40 ms, which is enough to determine a p99 latency.
             rustix::fs::sync();
             sleep(scale.measured.min(SETTLE_TIME)).await;
 
             let measured = timeout(TIMEOUT, workload.run(cluster, servers, scale));
             tokio::select! {
-                figures = measured => figures.with_context(|| format!("timed out after {TIMEOUT:?}"))?,
+                figures = measured => {
+                    figures.with_context(|| format!("timed out after {TIMEOUT:?}"))?
+                }
                 error = cluster.background_load() => Err(error),
             }
         })

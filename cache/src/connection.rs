@@ -12,7 +12,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{io, mem};
 
-use bytes::Buf;
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
@@ -20,13 +19,13 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::WaitForCancellationFuture;
 
+use crate::buffer::Buffer;
 use crate::dispatch::{Dispatcher, Pause};
 use crate::forward::{Forwarder, Retry};
 use crate::input::Input;
 use crate::limits::{ALLOWANCE_BYTES, AUTH_TIMEOUT, READ_BYTES, WINDOW_BYTES};
 use crate::listen::Admission;
 use crate::node::Node;
-use crate::output::Output;
 use crate::permits::Permits;
 use crate::queue::ReplyQueue;
 use crate::session::peer_nonce;
@@ -479,22 +478,22 @@ impl Connection<'_> {
 
     fn has_output(&self) -> bool {
         self.state != ClientState::Gone
-            && (self.queue.output.has_remaining() || self.sender.needs_flush)
+            && (!self.queue.output.is_empty() || self.sender.needs_flush)
     }
 
     /// Writes output if the socket accepts it without blocking, or discards the output if the
     /// client has disconnected. Returns whether the output buffer shrank.
     fn send_without_waiting(&mut self) -> bool {
-        let before = self.queue.output.remaining();
+        let before = self.queue.output.len();
         if self.has_output()
             && let Some(sent) = self.sender.send(&mut self.queue.output).now_or_never()
         {
             self.record_io(sent);
         }
         if self.state == ClientState::Gone {
-            self.queue.output = Output::default();
+            self.queue.output = Buffer::default();
         }
-        self.queue.output.remaining() < before
+        self.queue.output.len() < before
     }
 
     fn record_io(&mut self, result: io::Result<()>) {
@@ -507,15 +506,16 @@ impl Connection<'_> {
 
 impl Sender {
     /// Sends some of the output. This is cancel safe.
-    async fn send(&mut self, output: &mut Output) -> io::Result<()> {
-        if output.has_remaining() {
-            if self.writer.write_buf(output).await? == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
+    async fn send(&mut self, output: &mut Buffer) -> io::Result<()> {
+        if !output.is_empty() {
+            match self.writer.write(output).await? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => output.consume(written),
             }
             self.needs_flush = true;
             self.blocked_since = None;
         }
-        if !output.has_remaining() {
+        if output.is_empty() {
             self.writer.flush().await?;
             self.needs_flush = false;
         }

@@ -136,7 +136,6 @@ mod command;
 mod values;
 mod tls;
 mod config;
-mod output;
 mod peer;
 mod origin;
 mod node;

@@ -7,14 +7,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Buf;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry::Occupied;
 use lockring_resp::{Proto, Replies};
 
+use crate::buffer::Buffer;
 use crate::command::OwnedOperation;
 use crate::limits::{MESSAGE_BYTES_MAX, WINDOW_BYTES, WINDOW_OPERATIONS};
-use crate::output::Output;
 use crate::peer::{Miss, Outcome};
 use crate::reply::{REPLY_TOO_LARGE, Reply};
 
@@ -53,7 +52,8 @@ pub(crate) struct WaitingOperation {
 /// Buffers a connection's replies, so that they are sent in request order.
 #[derive(Debug, Default)]
 pub(crate) struct ReplyQueue {
-    pub(crate) output: Output,
+    /// The encoded replies that have not been written to the socket yet.
+    pub(crate) output: Buffer,
     entries: VecDeque<Entry>,
     /// The memory that `entries` uses.
     bytes: usize,
@@ -128,7 +128,7 @@ impl ReplyQueue {
     /// input (and at least [`WINDOW_BYTES`]). The two buffers together then use up to about twice
     /// as much memory as buffering only the requests or only the replies, whichever is smaller.
     pub(crate) fn is_output_full(&self, input_len: usize) -> bool {
-        self.output.remaining() >= WINDOW_BYTES.max(input_len)
+        self.output.len() >= WINDOW_BYTES.max(input_len)
     }
 
     pub(crate) fn has_waiting(&self, slot: u16) -> bool {
@@ -210,11 +210,6 @@ impl ReplyQueue {
     fn emit(&mut self, entry: Entry) {
         match entry {
             Entry::Ready(reply) if self.merged.is_some() => self.merge(reply),
-            Entry::Ready(Reply::Bulk(value)) => {
-                self.replies().start_bulk(value.len());
-                self.output.push(value);
-                self.replies().end_bulk();
-            }
             Entry::Ready(reply) => reply.write(&mut self.replies()),
             // A skipped read of a command that has already failed: see `is_blocked_by`.
             Entry::Waiting(_) => {}
@@ -296,13 +291,13 @@ mod tests {
         ]);
         queue.record(2, Outcome::Done(Reply::Null));
         queue.flush();
-        assert_eq!(queue.output.to_vec(), *b"+OK\r\n");
+        assert_eq!(*queue.output, *b"+OK\r\n");
         assert!(queue.has_waiting(1) && !queue.has_waiting(2));
 
         queue.record(0, Outcome::Done(Reply::Null));
         queue.flush();
-        assert_eq!(queue.output.to_vec(), *b"+OK\r\n$-1\r\n_\r\n");
-        assert_eq!(queue.memory(), queue.output.remaining());
+        assert_eq!(*queue.output, *b"+OK\r\n$-1\r\n_\r\n");
+        assert_eq!(queue.memory(), queue.output.len());
     }
 
     #[test]
@@ -334,7 +329,7 @@ mod tests {
                 queue.push(Entry::Ready(reply));
             }
             queue.push(Entry::EndMerge);
-            let output = String::from_utf8(queue.output.to_vec()).unwrap();
+            let output = String::from_utf8_lossy(&queue.output);
             assert_eq!(output.trim().replace("\r\n", " "), expected);
         }
     }
@@ -354,7 +349,7 @@ mod tests {
         ]);
         queue.flush();
         let expected = format!("-{REPLY_TOO_LARGE}\r\n*0\r\n");
-        assert_eq!(queue.output.to_vec(), *expected.as_bytes());
+        assert_eq!(*queue.output, *expected.as_bytes());
         assert_eq!(queue.memory(), expected.len());
     }
 

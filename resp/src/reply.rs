@@ -42,17 +42,8 @@ impl<'a> Replies<'a> {
     }
 
     pub fn bulk(&mut self, bytes: &[u8]) {
-        self.start_bulk(bytes.len());
+        self.number(b'$', bytes.len());
         self.raw(bytes);
-        self.end_bulk();
-    }
-
-    /// Starts a bulk string. The caller must then send `length` bytes, and call [`Self::end_bulk`].
-    pub fn start_bulk(&mut self, length: usize) {
-        self.number(b'$', length);
-    }
-
-    pub fn end_bulk(&mut self) {
         self.raw(b"\r\n");
     }
 

@@ -17,8 +17,11 @@ use crate::program::this_program;
 
 /// Returns only if all variables that `command` reads are clean, or with an error.
 pub(super) fn restart_unless_clean(command: &Command) -> io::Result<()> {
+    // Under `exec`, the variables of OpenTelemetry belong to the user's program.
+    let is_node = env::args_os().nth(1).is_some_and(|word| word == "serve");
+    let is_for_traces = |name: &OsStr| is_node && name.as_encoded_bytes().starts_with(b"OTEL_");
     let changes: Vec<_> = env::vars_os()
-        .filter(|(name, _)| name.as_encoded_bytes().starts_with(b"OTEL_") || reads(command, name))
+        .filter(|(name, _)| is_for_traces(name) || reads(command, name))
         // `exec` sets this to the name of its lock, in which whitespace is significant.
         .filter(|(name, _)| name != "LOCKRING_LOCK")
         .filter_map(|(name, value)| {

@@ -70,6 +70,10 @@ pub(super) fn message(text: impl Display) {
 
 /// Quotes `text` for a suggested command, if a shell would otherwise split or expand it.
 pub(super) fn shell_word(text: &str) -> Cow<'_, str> {
+    if printable(text) != text {
+        let escape = |byte: u8| format!("\\x{byte:02x}");
+        return format!("$'{}'", String::from_iter(text.bytes().map(escape))).into();
+    }
     shlex::try_quote(text).unwrap_or(Cow::Borrowed(text))
 }
 
@@ -162,6 +166,11 @@ pub(super) fn table<const N: usize>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_suggested_word_cannot_reverse_the_rest_of_its_line() {
+        assert_eq!(shell_word("a\u{202e}"), r"$'\x61\xe2\x80\xae'");
+    }
 
     #[test]
     fn a_cell_cannot_affect_its_neighbors() {

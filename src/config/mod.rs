@@ -17,12 +17,11 @@ mod node;
 
 use std::path::{Path, PathBuf};
 
+pub use crate::pattern::Pattern;
 pub(crate) use cluster::is_host_and_port;
 pub use cluster::{ClusterConfig, Member, MemberError, Secret};
 pub use draft::{Draft, Setting};
-pub use node::{
-    History, Limits, NodeConfig, Pattern, Permission, Quotas, Rule, Snapshots, TlsFiles, Token,
-};
+pub use node::{History, Limits, NodeConfig, Permission, Quotas, Rule, Snapshots, TlsFiles, Token};
 
 /// A valid configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,13 +6,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use lockring_client::text::{clean, read_secret};
-use lockring_core::{LockName, LockView, Machine, NodeId, Usage, limits};
+use lockring_core::{NodeId, Usage, limits};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::cluster::is_host_and_port;
 use super::draft::{Draft, Setting, TokenDraft};
 use super::{ClusterConfig, ConfigError};
+use crate::pattern::Pattern;
 
 const BYTES_PER_MIB: u64 = 1 << 20;
 const WORKERS_MAX: usize = 256;
@@ -130,47 +131,6 @@ pub struct Rule {
     pub rings: Option<Pattern>,
     /// The permissions that the rule grants.
     pub allow: Vec<Permission>,
-}
-
-/// An exact name, or a name prefix followed by `*`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(transparent)]
-pub struct Pattern(pub String);
-
-impl Pattern {
-    /// Whether a name matches.
-    #[must_use]
-    pub fn matches(&self, name: &str) -> bool {
-        match self.prefix() {
-            Some(prefix) => name.starts_with(prefix),
-            None => self.0 == name,
-        }
-    }
-
-    /// The prefix before the `*`, or `None` if the pattern is an exact name.
-    #[must_use]
-    pub fn prefix(&self) -> Option<&str> {
-        self.0.strip_suffix('*')
-    }
-
-    /// The lexicographically smallest name that can match.
-    #[must_use]
-    pub fn first_name(&self) -> &str {
-        self.prefix().unwrap_or(&self.0)
-    }
-
-    /// The matching locks in order of name, starting after the lock `after` if it is given.
-    pub fn locks(
-        &self,
-        machine: &Machine,
-        after: Option<&LockName>,
-    ) -> impl Iterator<Item = LockView> {
-        // `Machine::locks` returns all locks whose names start with a prefix, in order of name. A
-        // pattern without `*` matches one exact name, so only the first of those locks can match.
-        machine
-            .locks(self.first_name(), after)
-            .take_while(|view| self.matches(view.lock.as_str()))
-    }
 }
 
 /// A permission of an access token.

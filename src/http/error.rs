@@ -9,7 +9,9 @@ use std::fmt::Display;
 use axum::http::header::{CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
 use lockring_client::wire::{self, ErrorCode, Problem};
-use lockring_core::{ClusterTime, Fence, Holder, LockName, Refusal, RingRefusal, limits};
+use lockring_core::{
+    ClusterTime, DelayCause, Fence, Holder, LockName, Refusal, RingRefusal, limits,
+};
 
 use super::success::{PROBLEM, Success, to_json};
 use super::views::holder;
@@ -263,17 +265,7 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
             ErrorResponse::new(ErrorCode::ModeConflict, detail)
                 .with_fields(|problem| problem.mode = Some(mode))
         }
-        Refusal::Delayed { lock, until, cause } => {
-            let ms = until.ms_since(now);
-            let detail = format!(
-                "`{lock}` is delayed {}: {cause}",
-                timestamp::format_until(ms)
-            );
-            ErrorResponse::new(ErrorCode::Delayed, detail).with_fields(|problem| {
-                problem.retry_after_ms = Some(ms);
-                problem.delay_cause = Some(cause);
-            })
-        }
+        Refusal::Delayed { lock, until, cause } => delayed(&lock, until.ms_since(now), cause),
         Refusal::SessionGone { session, cause } => {
             let detail = format!("session {} is not active: {cause}", session.short());
             ErrorResponse::new(ErrorCode::SessionGone, detail)
@@ -422,6 +414,15 @@ fn from_ring_refusal(refusal: RingRefusal) -> ErrorResponse {
 }
 
 /// Builds the error for a request that exceeds the limit or quota called `name`.
+fn delayed(lock: &LockName, ms: u64, cause: DelayCause) -> ErrorResponse {
+    let until = timestamp::format_until(ms);
+    let detail = format!("`{lock}` is delayed {until}: {cause}");
+    ErrorResponse::new(ErrorCode::Delayed, detail).with_fields(|problem| {
+        problem.retry_after_ms = Some(ms);
+        problem.delay_cause = Some(cause);
+    })
+}
+
 fn limit_reached(name: &str, detail: String) -> ErrorResponse {
     let name = name.to_owned();
     ErrorResponse::new(ErrorCode::Limit, detail)

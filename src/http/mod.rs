@@ -2,10 +2,10 @@
 //! responses.
 //!
 //! Every request follows the same path. [`listen`] accepts the connection, and [`router`] turns the
-//! request into a [`call`], as [`batch`] does for each of its entries. [`endpoint`] checks the access
-//! token and runs the handler, whose arguments the extractors in [`extract`] parse. The handler
-//! either commits one operation or reads the state. [`success`] or [`error`] converts the result
-//! into a response. [`routes`] lists all endpoints.
+//! request into a [`call`], as [`batch`] does for each of its entries. [`endpoint`] checks the
+//! access token and runs the handler, whose arguments the extractors in [`extract`] parse. The
+//! handler either commits one operation or reads the state. [`success`] or [`error`] converts the
+//! result into a response. [`routes`] lists all endpoints.
 //!
 //! The submodules are declared in dependency order: each one imports only from the submodules above
 //! it.

@@ -16,7 +16,7 @@
 use std::error::Error;
 use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -238,9 +238,9 @@ pub(super) fn roots(authorities: &[CertificateDer<'_>]) -> Result<RootCertStore,
     Ok(roots)
 }
 
-pub(super) fn certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let file_error = |source| TlsError::File {
-        path: path.clone(),
+        path: path.to_owned(),
         source,
     };
     let text = read_pem(path).map_err(pem::Error::Io).map_err(file_error)?;

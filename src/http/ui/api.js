@@ -23,6 +23,8 @@ export const get = async (path) => {
   if (response.status === 401 && !token) throw new Denied("");
   if (response.status === 401) throw new Denied("The access token is not valid.");
   const problem = await response.json().catch(() => ({}));
+  const isFromProxy = response.status >= 500 && !problem.detail;
+  if (isFromProxy) throw new NoAnswer(`${call} failed with status ${response.status}`);
   const why = problem.detail || problem.title || response.statusText;
   if (response.status === 403) throw new Denied(why);
   throw new Error(`${call} failed with status ${response.status}: ${why}`);

@@ -30,7 +30,7 @@ export const svg = (tag, attributes = {}, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
 /** Shows a user's text in its own writing direction, without reordering the text around it. */
-export const isolated = (text) => h("bdi", {}, text);
+export const isolated = (text) => h("bdi", /^\s|\s$/.test(text) ? { class: "padded" } : {}, text);
 
 /** Nodes with the same identity stand for the same thing, such as the row of one lock. */
 const identity = (node) => `${node.nodeName} ${node.dataset?.key ?? node.hash}`;

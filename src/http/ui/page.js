@@ -180,6 +180,11 @@ const collect = async (name, scans) => {
   return shown;
 };
 
+/** Says that nothing matches, and whether the search has covered the whole list. */
+const noMatch = (name) => $(`${name}-more`).hidden
+  ? `No ${name} match the filter.`
+  : `None of the ${name} that were searched so far match the filter.`;
+
 /** The start of the lock names and owners that the user is looking for. */
 const searched = () => $("search").value.trim();
 
@@ -191,7 +196,8 @@ const showContended = async () => {
   const top = await readData("/v1/top", parameters);
   const found = top.locks.filter((lock) => lock.waiters > 0).length;
   const canBeMore = found === CONTENDED_MAX || (found > 0 && !top.complete);
-  show("contended-total", !chosenSession && [number(found), canBeMore && "+"]);
+  // The count does not include the locks that a search finds by their owner.
+  show("contended-total", !chosenSession && !searched() && [number(found), canBeMore && "+"]);
 };
 
 const showLocks = async () => {
@@ -224,7 +230,7 @@ const showLocks = async () => {
   show("locks-free", prefix && locks[0]?.lock !== prefix &&
     ["Open the lock ", lockLink(prefix), " to see its history, even if it is free."]);
   if (locks.length === 0) {
-    return show("locks-rows", h("p", {}, prefix || filter ? "No locks match the filter." : [
+    return show("locks-rows", h("p", {}, prefix || filter ? noMatch("locks") : [
       "No locks are held. To acquire an example lock, run: ",
       h("code", {}, `lockring exec ${endpointsOption(cluster)} demo -- sleep 60`),
     ]));
@@ -258,7 +264,11 @@ const showTop = async () => {
   const top = await readData("/v1/top", { by: $("by").value, prefix: searched(), limit: TOP_ROWS });
   show("top-window", `in the last ${duration(top.window_ms)}`,
     !top.complete && "; the node's statistics are incomplete, so these numbers may be too low");
-  if (top.locks.length === 0) return show("top-rows", h("p", {}, "No recent lock activity."));
+  if (top.locks.length === 0) {
+    return show("top-rows", h("p", {}, searched()
+      ? "No recently active lock matches the filter. This view does not search owners."
+      : "No recent lock activity."));
+  }
   const columns = {
     Lock: "name", Waited: "number", Waiters: "number", Grants: "number", Expiries: "number",
   };
@@ -273,10 +283,10 @@ const showTop = async () => {
  * list.
  */
 const sessionLocks = ({ session, leases, locks, waiting_for: awaited }) => [
-  locks.map((name) => h("div", {}, lockLink(name))),
+  locks.map((name) => h("div", { "data-key": name }, lockLink(name))),
   leases > locks.length && h("div", {},
     h("a", { href: `#/session/${session}` }, `and ${number(leases - locks.length)} more`)),
-  awaited.map((name) => h("div", {}, soft("waiting for "), lockLink(name))),
+  awaited.map((name) => h("div", { "data-key": name }, soft("waiting for "), lockLink(name))),
 ];
 
 const showSessions = async () => {
@@ -285,7 +295,7 @@ const showSessions = async () => {
     [session.owner, ...session.locks, ...session.waiting_for].some((it) => it.startsWith(owner));
   const sessions = await collect("sessions", [{ filter: owner ? matches : undefined }]);
   if (sessions.length === 0) {
-    const empty = owner ? "No sessions match the filter." : "There are no open sessions.";
+    const empty = owner ? noMatch("sessions") : "There are no open sessions.";
     return show("sessions-rows", h("p", {}, empty));
   }
   const columns = {
@@ -489,15 +499,16 @@ const part = async (name, load) => {
 };
 
 const refresh = async () => {
+  const begun = Date.now();
   const error = await part("cluster", showCluster);
-  if (error instanceof NoAnswer) return showLost();
   if (error instanceof Denied) return showLogin(error.message);
+  if (error) return showLost();
   $("logout").hidden = !sessionStorage.getItem("token");
   const noLeader = !hasLeader && "This node has no leader, so its data may be out of date.";
   if (noLeader) showStale(noLeader);
   // On a wide screen, the lock list remains visible next to the rings, so refresh it too.
   const main = view === "rings" ? "locks" : view;
-  await Promise.all([
+  const errors = await Promise.all([
     part("totals", showTotals),
     part(main, VIEWS[main]),
     part("rings", showRings),
@@ -508,12 +519,21 @@ const refresh = async () => {
     open && part("checkpoint", showCheckpoint),
     // Read the lock before its history. That way, the history contains the grant of every listed
     // holder, unless the event has been deleted.
-    open && part("lock", showLock).then(() => open && part("history", showHistory)),
+    open && part("lock", showLock).then(async (failure) =>
+      (open && await part("history", showHistory)) || failure),
   ]);
-  answered = Date.now();
+  if (errors.some((it) => it instanceof NoAnswer)) return showLost();
+  answered = begun;
   show("updated", `updated ${time(answered)}`);
   showStale(noLeader);
 };
+
+/** The age at which data is marked as stale, even if no request has failed yet. */
+const STALE_MS = 10_000;
+setInterval(() => {
+  const isOld = $("login").hidden && Date.now() - answered > STALE_MS;
+  if (answered && isOld && !document.body.classList.contains("stale")) showStale(lastUpdate());
+}, 1000);
 
 /** Interrupts the delay before the next refresh. */
 let wake = () => {};
@@ -529,7 +549,7 @@ const run = async () => {
     const begun = performance.now();
     if (!document.hidden && $("login").hidden) await refresh();
     // Slow responses indicate that the node is under load, so poll less often.
-    const pause = Math.max(REFRESH_MS, 5 * (performance.now() - begun));
+    const pause = Math.max(REFRESH_MS, Math.min(5 * (performance.now() - begun), STALE_MS / 2));
     if (!due) await new Promise((done) => { wake = done; setTimeout(done, pause); });
   }
 };
@@ -602,7 +622,9 @@ const saveFilters = () => {
     by: $("by").selectedIndex > 0 && $("by").value,
     why: open?.why,
   };
-  const query = new URLSearchParams(Object.entries(filters).filter(([, value]) => value));
+  // An empty `why` stands for the last lease that was lost.
+  const isSet = ([name, value]) => value || (name === "why" && value === "");
+  const query = new URLSearchParams(Object.entries(filters).filter(isSet));
   history.replaceState(null, "", `${fragment().path || "#/locks"}${query.size ? `?${query}` : ""}`);
 };
 /** Applies the filters that the URL names. The page's own links keep the others. */

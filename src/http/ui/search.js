@@ -35,5 +35,7 @@ export const eventsTable = ({ events, hasMore, hasGaps }, list, none) => [
       lockLink(event.lock, event.cause && event.event !== "released" && event.fence),
       who(event), describe(event), time(event.wall_ms),
     ])),
+  events.length > 0 && hasGaps &&
+    h("p", { class: "soft" }, "Some events are missing from this node's history."),
   hasMore && h("button", { "data-more": list, "aria-label": `Show earlier ${list}` }, "Earlier"),
 ];

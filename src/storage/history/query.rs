@@ -6,7 +6,7 @@ use lockring_core::{Event, EventData, LeaseEnd, LockName, Owner, SessionEndCause
 
 use super::gaps::Gap;
 use super::row::lock_of;
-use crate::config::Pattern;
+use crate::pattern::Pattern;
 
 /// A request for one page of the history.
 #[derive(Clone, Debug)]

@@ -71,8 +71,8 @@ const ROWS_COMPACTED_MAX: usize = 4;
 /// Like [`ROWS_COMPACTED_MAX`], but limits the rows that compaction examines.
 const ROWS_EXAMINED_MAX: usize = 256;
 /// A compaction pass starts only when it can delete more than `events_max` divided by this. A pass
-/// examines all rows, and rewrites each row from which it deletes an event, so frequent small passes
-/// would cost many times as much as writing the events.
+/// examines all rows, and rewrites each row from which it deletes an event, so frequent small
+/// passes would cost many times as much as writing the events.
 const PASS_SHARE_DIVISOR: u64 = 32;
 /// The number of events after which a query stops reading, even if its page is not full. With the
 /// default limits, the whole history has fewer.

@@ -7,7 +7,7 @@ use lockring_core::{ClusterTime, Event, LockName, Owner};
 
 use super::query::{Filter, is_loss, owner_of};
 use super::row::lock_of;
-use crate::config::Pattern;
+use crate::pattern::Pattern;
 
 #[derive(Debug)]
 pub(super) struct Summary {

@@ -12,6 +12,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("trace", &[]),
     ("log_queue", &[]),
     ("duration", &[]),
+    ("pattern", &["core"]),
     ("program", &[]),
     ("watch", &[]),
     ("step", &[]),
@@ -21,10 +22,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("timestamp", &["clock", "duration"]),
     (
         "storage",
-        &["core", "planted", "invariant", "random", "latency", "clock"],
+        &[
+            "core",
+            "planted",
+            "invariant",
+            "random",
+            "latency",
+            "clock",
+            "pattern",
+        ],
     ),
     ("migration", &["core", "storage::history"]),
-    ("config", &["core", "client::text"]),
+    ("config", &["core", "pattern", "client::text"]),
     (
         "network",
         &[

@@ -171,6 +171,14 @@ const checkStaleDialog = async (page) => {
   await checkLayout(page, "stale");
   await page.context().setOffline(false);
   await warning.waitFor({ state: "hidden" });
+
+  // A proxy answers for a dead node, or the node stops in the middle of a refresh.
+  for (const paths of ["**/v1/**", "**/v1/locks**"]) {
+    await page.route(paths, (route) => route.fulfill({ status: 503, body: "No server" }));
+    await page.getByRole("dialog").getByText("This node is not responding.").waitFor();
+    await page.unroute(paths);
+    await warning.waitFor({ state: "hidden" });
+  }
   await closeLock(page);
 };
 

@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::config::Pattern;
+use crate::pattern::Pattern;
 
 fn random_event(revision: u64, rng: &mut StdRng) -> Event {
     if rng.random_ratio(1, 4) {
