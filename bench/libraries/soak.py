@@ -283,7 +283,8 @@ def heap_growth(points):
 
 def find_leaks(series):
     """Prints the growth of each heap, and returns a message for each failed check."""
-    failures = []
+    unmeasured = [name for name in [*series[MEMORY], CONTROL] if name not in series[HEAP]]
+    failures = [f"The allocated memory of {name} was not measured" for name in unmeasured]
     for name, points in series[HEAP].items():
         if name not in RESTARTED:
             growth = heap_growth(points)
