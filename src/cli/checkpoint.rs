@@ -19,7 +19,7 @@ use super::{duration, print};
 #[command(after_help = "\
 Examples:
   # In a job that runs under `lockring exec`
-  lockring checkpoint save \"$offset\"
+  lockring checkpoint save -- \"$offset\"
 
   lockring checkpoint list --prefix shards/
   lockring checkpoint show shards/7

@@ -36,7 +36,6 @@ pub(super) struct Endpoints {
     /// Access token, if the cluster requires one
     #[arg(long, env = unless_empty("LOCKRING_TOKEN"), help_heading = HEADING)]
     #[arg(hide_env_values = true)]
-    #[serde(skip)]
     pub(super) token: Option<String>,
     /// Read the access token from a file; safer than --token, which other local users can see
     #[arg(long, value_name = "FILE", env = unless_empty("LOCKRING_TOKEN_FILE"))]
@@ -132,6 +131,7 @@ impl Endpoints {
     #[cfg(target_os = "linux")]
     pub(super) fn to_variable(&self) -> anyhow::Result<(&'static str, String)> {
         let mut own = self.clone();
+        own.token = None;
         // A pipe has already been read.
         own.token_file.take_if(|path| !path.is_file());
         // The command may change its working directory.
@@ -159,9 +159,12 @@ impl Endpoints {
         let of_exec = || {
             let is_default = Self::of_environment()? == *self;
             let is_own = std::env::var("LOCKRING_SESSION").ok()? == session.to_string();
-            let options = serde_json::from_str(&std::env::var(EXEC_CONNECTION).ok()?).ok()?;
-            let token = self.token.clone();
-            (is_default && is_own).then_some(Self { token, ..options })
+            let exec: Self = serde_json::from_str(&std::env::var(EXEC_CONNECTION).ok()?).ok()?;
+            (is_default && is_own).then(|| Self {
+                token: self.token.clone(),
+                token_file: exec.token_file.or_else(|| self.token_file.clone()),
+                ..exec
+            })
         };
         of_exec().unwrap_or_else(|| self.clone())
     }

@@ -168,21 +168,21 @@ fn awaited_lease(
     session: SessionId,
     lock: Option<LockName>,
 ) -> Option<wire::GrantedLease> {
-    let (since, hold_until, mut lease) = service.view(|machine| {
+    let now = service.now();
+    let (held_ms, hold_until, mut lease) = service.view(|machine| {
         let lock = lock.or_else(|| machine.locks_held_by(session).next().cloned())?;
         let grant = machine.lease(session, &lock)?;
-        let since = machine.held_since(session, &lock)?;
+        let held_ms = machine.held_ms(session, &lock, now);
         let row = LeaseRow {
             lock,
             mode: grant.mode,
             index: grant.index,
             fence: grant.fence,
         };
-        Some((since, grant.hold_until, granted_lease(machine, row)))
+        Some((held_ms, grant.hold_until, granted_lease(machine, row)))
     })?;
-    let now = service.now();
-    lease.hold_ends_in_ms = hold_until.map(|until| until.ms_since(now));
-    lease.held_ms = Some(now.ms_since(since));
+    lease.hold_ends_in_ms = hold_until.map(|until| until.ms_since(service.now()));
+    lease.held_ms = held_ms;
     Some(lease)
 }
 

@@ -103,7 +103,8 @@ pub struct GrantedLease {
     /// sent the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hold_ends_in_ms: Option<u64>,
-    /// Milliseconds since the lease was granted. Only set in a renewal.
+    /// Milliseconds since the lease was granted, including the cluster's downtime. Only set in a
+    /// renewal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_ms: Option<u64>,
     /// The lock's checkpoint. Omitted if the lock has none, which differs from an empty text.

@@ -196,10 +196,13 @@ impl Machine {
         Some(grant_of(lease, self.sessions.get(session)?))
     }
 
-    /// Returns when the session's lease on the lock was granted.
+    /// Returns the age of the session's lease on the lock. Like a period, it includes downtime.
     #[must_use]
-    pub fn held_since(&self, session: SessionId, lock: &LockName) -> Option<ClusterTime> {
-        Some(self.locks.lease_of(session, lock)?.since())
+    pub fn held_ms(&self, session: SessionId, lock: &LockName, now: ClusterTime) -> Option<u64> {
+        let lease = self.locks.lease_of(session, lock)?;
+        let downtime = self.downtime.as_ref();
+        let before_ms = downtime.map_or(0, |it| it.total_ms_at(lease.fence));
+        Some(now.ms_since(lease.since()) + self.downtime_ms().saturating_sub(before_ms))
     }
 
     /// Returns whether the lock has a lease with this fencing token. This checks all holders,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lockring_client::{Client, LockGuard, wire};
 use lockring_core::limits::{LOCK_DELAY_MS_MAX, ONCE_PER_MS_MAX};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::{CLOSE_TIMEOUT, RunResult, abandon};
@@ -17,19 +18,39 @@ pub(super) fn as_lock_delay(cooldown: Duration) -> Duration {
     cooldown.min(Duration::from_millis(LOCK_DELAY_MS_MAX))
 }
 
+/// The time since the grant, from which the cluster counts a period.
+pub(super) struct LeaseAge {
+    learned_at: Instant,
+    /// How old the lease was by then. A grant can take long to reach `exec`.
+    earlier: JoinHandle<Option<Duration>>,
+}
+
+impl LeaseAge {
+    /// Asks the cluster in the background, so that neither the command nor the release is delayed.
+    pub(super) fn of(client: &Client, guard: &LockGuard) -> Self {
+        let (client, session, lock) = (client.clone(), guard.session(), guard.name().to_owned());
+        Self {
+            learned_at: Instant::now(),
+            earlier: tokio::spawn(async move { client.held_for(session, &lock).await.ok()? }),
+        }
+    }
+
+    async fn now(self) -> Duration {
+        let earlier = self.earlier.await.ok().flatten().unwrap_or_default();
+        earlier + self.learned_at.elapsed()
+    }
+}
+
 /// Releases the lock, and delays it for `cooldown` from now.
 pub(super) async fn release(
     client: &Client,
     guard: LockGuard,
-    learned_at: Instant,
+    age: LeaseAge,
     cooldown: Duration,
     result: RunResult,
 ) {
     let release = async {
-        // A period counts from the grant, which can be much earlier than `exec` has learned of it.
-        let age = client.held_for(guard.session(), guard.name()).await;
-        let age = age.ok().flatten().unwrap_or_default();
-        let period = age.max(learned_at.elapsed()) + cooldown;
+        let period = age.now().await + cooldown;
 
         // The guard would not send this request for a lease that is about to end, and would fall
         // back to a plain release, without the lock delay.

@@ -84,6 +84,7 @@ use super::waiting::{WaitReport, held_by};
 use super::{duration, print};
 use channel::FromSupervisor;
 pub(super) use child::ExecChild;
+use cooldown::LeaseAge;
 use margins::{Margins, ShutdownStep};
 use signals::{STOP_REQUESTS, Signals};
 use supervised::SupervisedCommand;
@@ -392,15 +393,15 @@ impl Exec {
             signal = signals.next() => return Ok(RunResult::Interrupted(signal)),
             acquired = self.acquire_or_exit(&client) => acquired?,
         };
-        let granted_at = Instant::now();
+        let age = self.cooldown().map(|_| LeaseAge::of(&client, &guard));
 
         let mut signals = signals.and_job_control()?;
         let mut result = self.run_command(&guard, &mut signals).await?;
-        if let Some(mut cooldown) = self.cooldown() {
+        if let Some((mut cooldown, age)) = self.cooldown().zip(age) {
             if !self.may_release(result) {
                 cooldown = cooldown.max(self.lock_delay);
             }
-            cooldown::release(&client, guard, granted_at, cooldown, result).await;
+            cooldown::release(&client, guard, age, cooldown, result).await;
             return Ok(result);
         }
 

@@ -499,10 +499,10 @@ const part = async (name, load) => {
 };
 
 const refresh = async () => {
-  const begun = Date.now();
   const error = await part("cluster", showCluster);
   if (error instanceof Denied) return showLogin(error.message);
-  if (error) return showLost();
+  if (error instanceof NoAnswer) return showLost();
+  if (error) return showStale(answered && lastUpdate());
   $("logout").hidden = !sessionStorage.getItem("token");
   const noLeader = !hasLeader && "This node has no leader, so its data may be out of date.";
   if (noLeader) showStale(noLeader);
@@ -522,14 +522,18 @@ const refresh = async () => {
     open && part("lock", showLock).then(async (failure) =>
       (open && await part("history", showHistory)) || failure),
   ]);
-  if (errors.some((it) => it instanceof NoAnswer)) return showLost();
-  answered = begun;
+  // A single slow request shows its own error. Ask again to find out whether the node has gone.
+  const hasGone = errors.some((it) => it instanceof NoAnswer) &&
+    await part("cluster", showCluster) instanceof NoAnswer;
+  if (hasGone) return showLost();
+  answered = Date.now();
   show("updated", `updated ${time(answered)}`);
   showStale(noLeader);
 };
 
 /** The age at which data is marked as stale, even if no request has failed yet. */
-const STALE_MS = 10_000;
+const STALE_MS = 15_000;
+const PAUSE_MS_MAX = 5000;
 setInterval(() => {
   const isOld = $("login").hidden && Date.now() - answered > STALE_MS;
   if (answered && isOld && !document.body.classList.contains("stale")) showStale(lastUpdate());
@@ -549,7 +553,7 @@ const run = async () => {
     const begun = performance.now();
     if (!document.hidden && $("login").hidden) await refresh();
     // Slow responses indicate that the node is under load, so poll less often.
-    const pause = Math.max(REFRESH_MS, Math.min(5 * (performance.now() - begun), STALE_MS / 2));
+    const pause = Math.max(REFRESH_MS, Math.min(5 * (performance.now() - begun), PAUSE_MS_MAX));
     if (!due) await new Promise((done) => { wake = done; setTimeout(done, pause); });
   }
 };

@@ -181,7 +181,7 @@ const CORE: &[&[&str]] = &[
 
 /// As an exception, these modules share a layer but may not import each other. Only the state
 /// machine combines them.
-const TABLES: &[&str] = &["session", "lock", "ring", "deadlines"];
+const TABLES: &[&str] = &["session", "lock", "checkpoint", "ring", "deadlines"];
 
 type Exports<'a> = BTreeMap<&'a str, &'a str>;
 

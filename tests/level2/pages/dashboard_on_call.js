@@ -172,13 +172,15 @@ const checkStaleDialog = async (page) => {
   await page.context().setOffline(false);
   await warning.waitFor({ state: "hidden" });
 
-  // A proxy answers for a dead node, or the node stops in the middle of a refresh.
-  for (const paths of ["**/v1/**", "**/v1/locks**"]) {
-    await page.route(paths, (route) => route.fulfill({ status: 503, body: "No server" }));
-    await page.getByRole("dialog").getByText("This node is not responding.").waitFor();
-    await page.unroute(paths);
-    await warning.waitFor({ state: "hidden" });
-  }
+  // A proxy answers for a node that dies in the middle of a refresh.
+  let isDead = false;
+  await page.route("**/v1/**", (route) => {
+    isDead ||= !route.request().url().endsWith("/v1/cluster");
+    return isDead ? route.fulfill({ status: 503, body: "No server" }) : route.continue();
+  });
+  await page.getByRole("dialog").getByText("This node is not responding.").waitFor();
+  await page.unroute("**/v1/**");
+  await warning.waitFor({ state: "hidden" });
   await closeLock(page);
 };
 
