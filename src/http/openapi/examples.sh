@@ -92,34 +92,6 @@ curl -X PUT http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint \
   --json '{"session": "'$SESSION'", "fence": '$FENCE', "version": 0, "text": "offset 17"}'
 #> {"version": 8172372361222, "replayed": false}
 
-### get_checkpoint
-curl http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint
-#> {
-#>   "lock": "account/1",
-#>   "text": "offset 17",
-#>   "version": 8172372361222,
-#>   "fence": 8172372361218,
-#>   "age_ms": 12
-#> }
-
-### list_checkpoints
-curl "http://127.0.0.1:7420/v1/checkpoints?prefix=account/"
-#> {
-#>   "checkpoints": [
-#>     {
-#>       "lock": "account/1",
-#>       "text": "offset 17",
-#>       "version": 8172372361222,
-#>       "fence": 8172372361218,
-#>       "age_ms": 25
-#>     }
-#>   ]
-#> }
-
-### delete_checkpoint
-curl -X DELETE http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint
-#> {"deleted": true, "replayed": false}
-
 ### acquire_any
 curl http://127.0.0.1:7420/v1/acquire-any \
   --json '{"locks": ["account/1", "account/3"], "owner": "worker-3", "ttl_ms": 600000}'
@@ -269,6 +241,30 @@ curl -N "http://127.0.0.1:7420/v1/events?prefix=account/&after=4"
 #> event: granted
 #> data: {"revision":8172372361221,"event":"granted","at_ms":22640,"wall_ms":1797495731696,"lock":"account/1","session":"7795cb3c","owner":"worker-1","mode":"exclusive","fence":8172372361218,"waited_ms":0}
 
+### get_checkpoint
+curl http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint
+#> {
+#>   "lock": "account/1",
+#>   "text": "offset 17",
+#>   "version": 8172372361222,
+#>   "fence": 8172372361218,
+#>   "age_ms": 12
+#> }
+
+### list_checkpoints
+curl "http://127.0.0.1:7420/v1/checkpoints?prefix=account/"
+#> {
+#>   "checkpoints": [
+#>     {
+#>       "lock": "account/1",
+#>       "text": "offset 17",
+#>       "version": 8172372361222,
+#>       "fence": 8172372361218,
+#>       "age_ms": 25
+#>     }
+#>   ]
+#> }
+
 ### list_sessions
 curl http://127.0.0.1:7420/v1/sessions
 #> {
@@ -322,6 +318,10 @@ curl http://127.0.0.1:7420/v1/locks/report-2/why
 #>     "reason": "worker-2 does not respond"
 #>   }
 #> }
+
+### delete_checkpoint
+curl -X DELETE http://127.0.0.1:7420/v1/locks/account%2F1/checkpoint
+#> {"deleted": true, "replayed": false}
 
 ### join_ring
 SESSION=$(curl -s http://127.0.0.1:7420/v1/sessions \

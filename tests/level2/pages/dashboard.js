@@ -18,7 +18,7 @@ const checkNodes = async (page) => {
 
 const checkLocks = async (page) => {
   await page.getByText("100 of 300 locks").waitFor();
-  assert.equal(await page.locator("#locks tbody tr").count(), 100);
+  assert.equal(await page.locator("#locks-rows tbody tr").count(), 100);
   // A name that looks like HTML is shown as text.
   await page.getByText("<img src=x onerror=alert(1)>").waitFor();
   assert.equal(await page.locator("img").count(), 0);
@@ -77,7 +77,7 @@ const checkFreeLock = async (page) => {
 const checkTypedAddress = async (page) => {
   await page.evaluate(() => { location.hash = "/lock/50%"; });
   const dialog = page.getByRole("dialog", { name: "50%" });
-  await dialog.getByText("Not held").waitFor();
+  await dialog.getByText("Not held", { exact: true }).waitFor();
   await close(page, dialog);
 };
 
@@ -147,7 +147,7 @@ const checkSessionInTruncatedLists = async (page) => {
   await page.route("**/v1/locks?*", (route) => route.fulfill({ json: { locks } }));
   await page.evaluate(() => { location.hash = "/session/0000000a"; });
   await page.getByText("3 matching locks").waitFor();
-  const unconfirmed = page.locator("#locks tr", { hasText: "Unconfirmed" }).getByRole("link");
+  const unconfirmed = page.locator("#locks-rows tr", { hasText: "Unconfirmed" }).getByRole("link");
   assert.deepEqual(await unconfirmed.allTextContents(), ["many-holders", "many-waiters"]);
   await checkLayout(page, "session");
   await page.unroute("**/v1/locks?*");

@@ -19,7 +19,8 @@ const type = async (page, text) => {
 
 /** Regression test: the modal dialog of a lock made the login form inert. */
 const checkLinks = async (page) => {
-  const dialog = (name) => page.getByRole("dialog", { name, exact: true }).getByText("Not held");
+  const dialog = (name) =>
+    page.getByRole("dialog", { name, exact: true }).getByText("Not held", { exact: true });
   const openWithoutToken = async (fragment) => {
     await page.evaluate((hash) => {
       sessionStorage.clear();
