@@ -5,7 +5,7 @@
 //! later, as a failed connection with an obscure error. These checks instead report which file is
 //! wrong, and why.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::aws_lc_rs;
@@ -215,7 +215,7 @@ fn check_signature(files: &TlsFiles, chain: &[CertificateDer<'_>]) -> Result<(),
 ///
 /// # Errors
 /// Returns the first problem that was found.
-pub fn check_authorities(path: &PathBuf) -> Result<(), TlsError> {
+pub fn check_authorities(path: &Path) -> Result<(), TlsError> {
     let authorities = certificates(path)?;
     let mut errors = Vec::new();
     for ca in &authorities {
