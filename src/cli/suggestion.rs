@@ -79,7 +79,10 @@ mod tests {
             let line = release.option("owner", name).option("fence", 7).on(name);
 
             let words = shlex::split(&line).unwrap();
-            let parsed = crate::cli::command().try_get_matches_from(words).unwrap();
+            let command = crate::cli::command().mut_subcommand("release", |release| {
+                release.mut_args(|option| option.env(None::<&str>))
+            });
+            let parsed = command.try_get_matches_from(words).unwrap();
             let parsed = parsed.subcommand_matches("release").unwrap();
             let raw = |id| Vec::from_iter(parsed.get_raw(id).unwrap());
             assert_eq!(raw("name"), [name], "{line}");

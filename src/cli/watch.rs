@@ -97,6 +97,11 @@ impl Watch {
 /// Prints an error, and waits for [`RETRY_DELAY`] before the caller retries. Returns the error if
 /// the cluster was created anew, because the stream can then never resume.
 async fn wait_before_retry(client: &Client, error: Error) -> Result<(), Error> {
+    // A node does not answer until it has reached the revision at which the stream resumes, which
+    // a new cluster may never do. Any other response reveals the node's cluster.
+    if error.problem().is_none() {
+        let _ = client.admin().cluster().await;
+    }
     if client.is_cluster_replaced() {
         return Err(error);
     }

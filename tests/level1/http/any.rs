@@ -126,6 +126,8 @@ async fn list_has_1_to_128_distinct_locks() {
 #[tokio::test]
 async fn period_on_one_permit_is_rejected() {
     let node = Node::alone().await;
+    // This waits for feature level 2, below which the period is accepted.
+    any(&node, json!({"locks": ["other"]})).await.success(200);
     let permit = r#"{"mode":{"permits":1,"of":2}}"#;
     let lease = node.post("/v1/locks/p/acquire", permit).await.success(200);
     let body = json!({"session": lease["session"], "fence": lease["fence"], "once_per_ms": 60_000});
