@@ -205,7 +205,8 @@ impl Workload {
         servers: &Servers,
         scale: Scale,
     ) -> Result<Figures> {
-        let (work, prefix) = (self.work(), format!("{self:?}-"));
+        let work = self.work();
+        let prefix = format!("{self:?}-");
         lockring_load::measure(clients, work, &prefix, &servers.pids, scale.measured).await
     }
 }

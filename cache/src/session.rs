@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use lockring_client::text::clean;
 use lockring_resp::{Args, Glob, Proto, integer};
 use subtle::ConstantTimeEq;
 
@@ -222,10 +223,12 @@ pub(crate) fn peer_nonce(request: Args<'_>) -> Option<Bytes> {
 }
 
 fn is_correct_password(node: &Node, given: &[u8]) -> bool {
+    // The client may have read the same file as this node, without cleaning it.
+    let given = clean(&String::from_utf8_lossy(given));
     node.config
         .password
         .as_ref()
-        .is_none_or(|password| password.as_bytes().ct_eq(given).into())
+        .is_none_or(|password| clean(password).as_bytes().ct_eq(given.as_bytes()).into())
 }
 
 fn parse_name(name: &[u8]) -> Result<Bytes, Refusal> {

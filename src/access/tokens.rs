@@ -126,6 +126,8 @@ impl Tokens {
 pub(crate) fn bearer_token(authorization: &[u8]) -> Option<&[u8]> {
     const SCHEME: &[u8] = b"Bearer ";
     let (scheme, rest) = authorization.split_at_checked(SCHEME.len())?;
+    // curl and Redis libraries send a token file's byte order mark along with the token.
+    let rest = rest.strip_prefix("\u{feff}".as_bytes()).unwrap_or(rest);
     let token = rest.trim_ascii();
     (scheme.eq_ignore_ascii_case(SCHEME) && !token.is_empty()).then_some(token)
 }
@@ -169,6 +171,7 @@ mod tests {
         };
         assert_eq!(name("Bearer worker").as_deref(), Some("worker"));
         assert_eq!(name("bearer  reader ").as_deref(), Some("reader"));
+        assert_eq!(name("Bearer \u{feff}reader\r\n").as_deref(), Some("reader"));
         for wrong in ["", "Bearer", "Bearer ", "Bearer guess", "Basic worker"] {
             assert_eq!(name(wrong), None, "{wrong:?}");
         }

@@ -78,7 +78,8 @@ impl Watch {
             Notice::Event(event) => {
                 let [time, kind, fence, mode, owner, session, cause] = event::row(event);
                 let lock = event.lock.as_ref().map_or("-", LockName::as_str);
-                let (lock, cause) = (print::cell(lock, 20), print::cell(&cause, 0));
+                let lock = print::cell(lock, 20);
+                let cause = print::cell(&cause, 0);
                 let owner = format!("{} ({session})", print::cell(&owner, 0));
                 let owner = owner.trim_start();
                 let fence = match event.fence {
@@ -97,11 +98,6 @@ impl Watch {
 /// Prints an error, and waits for [`RETRY_DELAY`] before the caller retries. Returns the error if
 /// the cluster was created anew, because the stream can then never resume.
 async fn wait_before_retry(client: &Client, error: Error) -> Result<(), Error> {
-    // A node does not answer until it has reached the revision at which the stream resumes, which
-    // a new cluster may never do. Any other response reveals the node's cluster.
-    if error.problem().is_none() {
-        let _ = client.admin().cluster().await;
-    }
     if client.is_cluster_replaced() {
         return Err(error);
     }

@@ -395,6 +395,11 @@ impl Service {
         }
     }
 
+    fn describe_unapplied(&self, revision: u64) -> String {
+        let applied = self.revision();
+        format!("this node has not applied revision {revision} yet; it is at revision {applied}")
+    }
+
     /// Waits until this node has applied `revision`.
     ///
     /// A client can request a revision that does not exist yet. To make that mistake easy to spot,
@@ -405,17 +410,10 @@ impl Service {
             .wait_applied(revision, READ_TIMEOUT)
             .await
             .map_err(|error| match error {
-                ProposeError::Unready { leader } => {
-                    let applied = self.revision();
-                    ServiceError::Unready {
-                        leader,
-                        why: format!(
-                            "this node has not applied revision {revision} yet; it is at \
-                             revision {applied}"
-                        )
-                        .into(),
-                    }
-                }
+                ProposeError::Unready { leader } => ServiceError::Unready {
+                    leader,
+                    why: self.describe_unapplied(revision).into(),
+                },
                 _ => error.into(),
             })
     }

@@ -402,10 +402,9 @@ impl Machine {
             next.is_some_and(|next| row.admits(next, self.bounds.holders_per_lock))
         };
         let can_grant = |lock| lock == available || self.locks.get(lock).is_some_and(admits);
-        let (_, choice) = (locks.iter().zip(0..))
-            .find(|(lock, _)| can_grant(lock))
-            .expect("the available lock is in the list");
-        choice
+        let index = locks.iter().position(can_grant);
+        let index = index.expect("the available lock is in the list");
+        u8::try_from(index).expect("a list has at most 128 locks")
     }
 
     /// Grants one of `locks` to the request that waits for them, and removes it from all queues.

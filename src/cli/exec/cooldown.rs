@@ -28,7 +28,9 @@ pub(super) struct LeaseAge {
 impl LeaseAge {
     /// Asks the cluster in the background, so that neither the command nor the release is delayed.
     pub(super) fn of(client: &Client, guard: &LockGuard) -> Self {
-        let (client, session, lock) = (client.clone(), guard.session(), guard.name().to_owned());
+        let client = client.clone();
+        let session = guard.session();
+        let lock = guard.name().to_owned();
         Self {
             learned_at: Instant::now(),
             earlier: tokio::spawn(async move { client.held_for(session, &lock).await.ok()? }),

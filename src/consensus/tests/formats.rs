@@ -126,7 +126,8 @@ fn level_2() -> Vec<Op> {
 /// Operations of level 2, each of which uses only one addition.
 fn lists_and_checkpoints() -> Vec<Op> {
     let any = Some(AnyOf::parse(vec![lock("a"), lock("b")]).unwrap());
-    let (session, fence) = (session(8), Fence::claimed(4));
+    let session = session(8);
+    let fence = Fence::claimed(4);
     let write = CheckpointWrite {
         version: 0,
         text: Some(CheckpointText::parse("offset 7").unwrap()),

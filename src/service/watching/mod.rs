@@ -71,8 +71,14 @@ impl Service {
 
         let position = match after {
             None => EventId::last_of(self.revision()),
+            // After the barrier, such an ID cannot be from this cluster. A wait would outlast the
+            // client's timeout, so the client would never learn that the cluster is a new one.
+            Some(id) if id.revision() > self.revision() => {
+                let why = self.describe_unapplied(id.revision());
+                return Err(ServiceError::unready(why));
+            }
             Some(id) => {
-                // The client can send an ID whose revision this node has not applied yet.
+                // The history can lag behind the state machine.
                 self.wait_applied(id.revision()).await?;
                 id
             }

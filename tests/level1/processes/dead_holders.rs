@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::supervisor::{Exec, acquire_after_end, pid_in};
 use crate::support::calls::Caller;
-use crate::support::{lockring_command, one_node, three_nodes};
+use crate::support::{cluster_options, lockring_command, one_node, three_nodes};
 
 /// Longer than [`acquire_after_end`] waits for the lock.
 const TTL: &str = "10m";
@@ -56,6 +56,30 @@ async fn supervisor_frees_the_lock_of_a_killed_exec() {
     let command = pid_in(&exec.file("itself")).await;
     exec.process.kill().unwrap();
     acquire_after_end(&Caller::of(&cluster), &[command]).await;
+}
+
+#[tokio::test]
+async fn supervisor_has_the_access_token_of_its_exec() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "token-of-a-worker").unwrap();
+    let path = file.path().to_str().unwrap();
+    let mut options = cluster_options(1);
+    options.sections =
+        format!("[[tokens]]\nname = 'worker'\nfile = {path:?}\npermissions = ['lock']\n");
+    let cluster = Cluster::start(options).await.unwrap();
+
+    let options = ["--ttl", TTL, "--token", "token-of-a-worker"];
+    let mut exec = Exec::start_with(&cluster, &options, COMMAND);
+    pid_in(&exec.file("itself")).await;
+    exec.process.kill().unwrap();
+
+    let next = lockring_command()
+        .args(["exec", "job", "--endpoints", &cluster.endpoints().join(",")])
+        .args(options)
+        .args(["--wait", "1m", "--", "true"])
+        .output()
+        .unwrap();
+    assert!(next.status.success(), "{next:?}");
 }
 
 #[tokio::test]

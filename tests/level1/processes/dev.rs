@@ -134,7 +134,8 @@ async fn first_requests_can_take_any_lock_and_save_a_checkpoint() {
         let api = dev.api(0);
         let granted = api.post(path, body).await;
         let lease = granted.unwrap().expect(200).unwrap();
-        let (session, fence) = (&lease["session"], &lease["fence"]);
+        let session = &lease["session"];
+        let fence = &lease["fence"];
         let write = json!({"session": session, "fence": fence, "version": 0, "text": "1"});
         let saved = api.put("/v1/locks/a/checkpoint", write).await;
         saved.unwrap().expect(200).unwrap();

@@ -189,10 +189,11 @@ async fn cache_password_works_as_it_is_pasted() {
         cache.env("LOCKRING_ENDPOINTS", cluster.api(1).url());
         let (_cache, line) = Process::started(cache.env(variable, as_pasted(value)));
         let (_, address) = line.trim().split_once("redis://").unwrap();
-        assert_eq!(
-            exchange(address, "AUTH hunter2\r\nQUIT\r\n"),
-            "+OK\r\n+OK\r\n"
-        );
+        for password in ["hunter2", &as_pasted("hunter2")] {
+            let length = password.len();
+            let request = format!("*2\r\n$4\r\nAUTH\r\n${length}\r\n{password}\r\nQUIT\r\n");
+            assert_eq!(exchange(address, &request), "+OK\r\n+OK\r\n");
+        }
     }
 }
 

@@ -57,7 +57,7 @@ impl Exec {
         Self::start_with(cluster, &["--ttl", ttl], script)
     }
 
-    fn start_with(cluster: &Cluster, options: &[&str], script: &str) -> Self {
+    pub(crate) fn start_with(cluster: &Cluster, options: &[&str], script: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let process = isolated_command("setpriv")
             // Ctrl-C kills the test process, but does not reach the process group of `exec`.
