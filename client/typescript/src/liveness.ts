@@ -190,14 +190,17 @@ async function reportIfDead(cluster: Cluster, path: string): Promise<void> {
   try {
     if (!fs.fstatSync(descriptor).isFile()) return;
     // A liveness file starts with its own device and inode numbers. Any other file is unrelated or
-    // a copy. Check this first, because running `flock` takes milliseconds.
+    // a copy.
     const expectedLine = firstLine(descriptor);
     if (read(descriptor, expectedLine.length) !== expectedLine) return;
-    if (isWriterAlive(read(descriptor, HEAD_BYTES_MAX)) || !(await flock(descriptor))) return;
-    const lines = read(descriptor, READ_BYTES_MAX).split("\n");
-    const sessions = lines.filter((line) => /^[0-9a-f]{32}$/.test(line));
-    // Learning the cluster ID costs a round trip, so ask only if a dead process had sessions.
-    if (sessions.length > 0 && !basename(path).startsWith(`${await idOf(cluster)}-`)) return;
+    if (isWriterAlive(read(descriptor, HEAD_BYTES_MAX))) return;
+    // Learning the cluster ID costs a round trip, so ask only if the file has sessions.
+    const isForeign = async (): Promise<boolean> =>
+      readSessions(descriptor).length > 0 && !basename(path).startsWith(`${await idOf(cluster)}-`);
+    // Running `flock` takes milliseconds, and the files of clusters that are gone accumulate, so
+    // skip those first. Check again with the lock, because the writer may have added sessions.
+    if ((await isForeign()) || !(await flock(descriptor)) || (await isForeign())) return;
+    const sessions = readSessions(descriptor);
     while (sessions.length > 0) await Promise.all(sessions.splice(-ENTRIES_MAX).map(report));
     fs.rmSync(path, { force: true });
   } finally {
@@ -212,6 +215,10 @@ async function reportIfDead(cluster: Cluster, path: string): Promise<void> {
 function firstLine(descriptor: number): string {
   const { dev, ino } = fs.fstatSync(descriptor, { bigint: true });
   return `${dev} ${ino}\n`;
+}
+
+function readSessions(descriptor: number): string[] {
+  return read(descriptor, READ_BYTES_MAX).match(/^[0-9a-f]{32}$/gm) ?? [];
 }
 
 function read(descriptor: number, bytesMax: number): string {

@@ -16,6 +16,7 @@ import { fileURLToPath } from "node:url";
 export const directory = fileURLToPath(new URL("..", import.meta.url));
 export const program = process.env.LOCKRING ?? `${directory}../../target/debug/lockring`;
 process.env.LOCKRING_PROGRAM = program;
+process.env.LOCKRING_LIFE_DIR = temporaryFolder();
 
 const options = ["dev", "--ephemeral", "--base-port", "0", "--restart", "--json"];
 const dev = spawn(program, options, { stdio: ["ignore", "pipe", "ignore"] });

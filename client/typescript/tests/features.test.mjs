@@ -182,6 +182,27 @@ describe("features", { concurrency: true }, () => {
     assert.deepEqual(fs.readdirSync(folder), []);
   });
 
+  it("starts no program for the liveness files of other clusters", async () => {
+    const folder = temporaryFolder();
+    const files = ["0123456789abcdef-0", "0123456789abcdef-1"].map((name) => `${folder}/${name}`);
+    for (const file of files) {
+      fs.writeFileSync(file, "");
+      const { dev, ino } = fs.statSync(file, { bigint: true });
+      fs.writeFileSync(file, `${dev} ${ino}\n${"1".repeat(32)}\n`);
+    }
+    const { line } = run(`
+      import { subscribe } from "node:diagnostics_channel";
+      process.env.LOCKRING_LIFE_DIR = "${folder}";
+      let programs = 0;
+      subscribe("child_process", () => programs++);
+      await client.lock("among-others", { ttlMs: ${LONG_MS} });
+      await client.holders("among-others");
+      process.once("beforeExit", () => console.log(String(programs)));`);
+    // This one locks the client's own file.
+    assert.equal(await line(), "1");
+    assert.ok(files.every(fs.existsSync));
+  });
+
   it("gives the same classes to `require` and `import`", async () => {
     // As Jest, which cannot require an ES module.
     const flags = process.features.require_module ? ["--no-experimental-require-module"] : [];
