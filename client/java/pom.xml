@@ -68,6 +68,7 @@
           <compilerArgs>
             <arg>-Xlint:all,-try,-classfile</arg>
             <arg>-Xdoclint:all,-missing</arg>
+            <arg>-Werror</arg>
           </compilerArgs>
         </configuration>
       </plugin>

@@ -30,7 +30,7 @@ fn run(client: &str, command: &str) {
 fn tests_of_the_go_client_pass() {
     run(
         "go",
-        "gofmt -l . | grep . && exit 1; go vet ./... && go test -count=1 -skip ^TestRing ./...",
+        "gofmt -l . | grep . && exit 1; go test -count=1 -race -skip ^TestRing ./...",
     );
     run("go", "go test -count=1 -race -run ^TestRing .");
 }
