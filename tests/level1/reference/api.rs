@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use lockring_client::wire::ErrorCode;
 use serde_json::Value;
 
-/// Errors that any request can return.
+use super::tables::{Tables, link};
+
+/// Errors that most requests can return. The page's introduction lists them.
 const COMMON: &[ErrorCode] = &[
     ErrorCode::Invalid,
     ErrorCode::Malformed,
@@ -15,12 +17,18 @@ const COMMON: &[ErrorCode] = &[
     ErrorCode::Forbidden,
     ErrorCode::Limit,
     ErrorCode::Internal,
+    ErrorCode::Unready,
+    ErrorCode::Indeterminate,
 ];
 /// Headers that many requests accept. The page's introduction explains them, so the parameter
 /// tables omit them.
 const HEADERS: &[&str] = &["Idempotency-Key", "Lockring-Seen"];
 /// Parameters that mean the same in every request, and that the page describes once.
 const SHARED: &[&str] = &["name", "ring", "member", "consistency", "min_revision"];
+/// A longer example of a response only repeats the tables of its types, so the page omits it.
+const RESPONSE_LINES_MAX: usize = 8;
+/// A shorter description of a type with fields, such as "A page of locks", only restates its name.
+const TYPE_DESCRIPTION_WORDS_MIN: usize = 9;
 
 /// The name, type and description of a parameter or a field.
 type Row<'a> = (String, String, &'a str);
@@ -35,12 +43,10 @@ pub(super) fn page(document: &Value) -> String {
     }
     operations.sort_by_key(|(order, ..)| *order);
     let mut page = "## List of endpoints\n\n".to_owned();
-    page += "| Endpoint | Description | Permission |\n|---|---|---|\n";
+    page += "| Endpoint | Description |\n|---|---|\n";
     for (_, method, path, operation) in &operations {
-        let summary = text(operation, "summary");
-        let anchor = summary.to_lowercase().replace(' ', "-").replace('\'', "");
-        let permission = operation["x-permission"].as_str().unwrap_or("none");
-        page += &format!("| `{method} {path}` | [{summary}](#{anchor}) | {permission} |\n");
+        let link = link(text(operation, "summary"));
+        page += &format!("| `{method} {path}` | {link} |\n");
     }
     let mut shared = BTreeSet::new();
     for (.., operation) in &operations {
@@ -48,18 +54,20 @@ pub(super) fn page(document: &Value) -> String {
     }
     assert_eq!(shared.len(), SHARED.len(), "{shared:#?}");
     page += "\n## Common parameters\n\n";
-    page += &table("Parameter", &Vec::from_iter(shared));
+    let tables = &mut Tables::default();
+    page += &table(tables, "Common parameters", "Parameter", shared);
+    let schemas = &document["components"]["schemas"];
     for tag in document["tags"].as_array().unwrap() {
         let title = text(tag, "x-displayName");
         let description = text(tag, "description");
         page += &format!("## {title}\n\n{description}\n\n");
         for (_, method, path, operation) in &operations {
             if operation["tags"][0] == tag["name"] {
-                page += &section(method, path, operation, &document["components"]["schemas"]);
+                page += &section(tables, &format!("{method} {path}"), operation, schemas);
             }
         }
     }
-    page + &types(document)
+    page + &types(tables, document)
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
@@ -72,20 +80,19 @@ fn cell(text: &str) -> String {
     words.join(" ").replace('|', "\\|")
 }
 
-fn section(method: &str, path: &str, operation: &Value, schemas: &Value) -> String {
+fn section(tables: &mut Tables, endpoint: &str, operation: &Value, schemas: &Value) -> String {
     let permission = match operation["x-permission"].as_str() {
-        Some(permission) => format!("Requires the `{permission}` permission."),
-        None => "Does not require an access token.".to_owned(),
+        Some(permission) => format!("permission `{permission}`"),
+        None => "no access token needed".to_owned(),
     };
     let summary = text(operation, "summary");
     let description = text(operation, "description");
-    let mut section =
-        format!("### {summary}\n\n`{method} {path}`\n\n{description}\n\n{permission}\n\n");
+    let mut section = format!("### {summary}\n\n`{endpoint}` ({permission})\n\n{description}\n\n");
 
     let (shared, own): (Vec<_>, Vec<_>) = parameters(operation).into_iter().partition(is_shared);
     let body = &operation["requestBody"]["content"]["application/json"]["schema"];
     let body = fields(&schemas[name(body).unwrap_or_default()], true);
-    section += &table("Parameter", &own);
+    section += &table(tables, summary, "Parameter", own);
     // The path already shows its own parameters.
     let shared: Vec<_> = shared
         .iter()
@@ -95,7 +102,7 @@ fn section(method: &str, path: &str, operation: &Value, schemas: &Value) -> Stri
     if !shared.is_empty() {
         section += &format!("Accepts {}.\n\n", shared.join(" and "));
     }
-    section += &table("Body field", &body);
+    section += &table(tables, summary, "Body field", body);
 
     let mut answers = Vec::new();
     let mut errors = Vec::new();
@@ -112,12 +119,12 @@ fn section(method: &str, path: &str, operation: &Value, schemas: &Value) -> Stri
         section += &format!("Errors: {}.\n\n", errors.join(", "));
     }
     for sample in operation["x-codeSamples"].as_array().unwrap() {
-        let (caption, language) = match text(sample, "lang") {
-            "Shell" => ("Example request", "sh"),
-            _ => ("Example response", "text"),
-        };
         let source = text(sample, "source");
-        section += &format!("{caption}:\n\n```{language}\n{source}\n```\n\n");
+        if text(sample, "lang") == "Shell" {
+            section += &format!("Example:\n\n```sh\n{source}\n```\n\n");
+        } else if source.lines().count() <= RESPONSE_LINES_MAX {
+            section += &format!("```text\n{source}\n```\n\n");
+        }
     }
     section
 }
@@ -143,7 +150,7 @@ fn is_shared(parameter: &Row<'_>) -> bool {
     SHARED.contains(&parameter.0.as_str())
 }
 
-/// A link to the error code in a description, unless every request can return that error.
+/// A link to the error code in a description, unless it is a common error.
 fn error_link(description: &str, status: &str) -> Option<String> {
     let (code, _) = description.split_once(": ")?;
     let code = code.trim_matches('`');
@@ -180,7 +187,7 @@ fn kind(schema: &Value) -> String {
     if let Some(name) = name(schema) {
         return match name {
             "ErrorCode" => "[error code](errors.md)".to_owned(),
-            _ => format!("[{name}](#{})", name.to_lowercase()),
+            _ => link(name),
         };
     }
     if let Some(either) = schema["oneOf"].as_array() {
@@ -248,44 +255,47 @@ fn fields(schema: &Value, in_request: bool) -> Vec<Row<'_>> {
     fields.collect()
 }
 
-fn table(title: &str, rows: &[Row<'_>]) -> String {
-    let rows = rows.iter().map(|(name, kind, description)| {
-        format!("| `{name}` | {kind} | {} |\n", cell(description))
-    });
-    let rows: String = rows.collect();
-    if rows.is_empty() {
-        rows
-    } else {
-        format!("| {title} | Type | Description |\n|---|---|---|\n{rows}\n")
-    }
+fn table<'a>(
+    tables: &mut Tables,
+    heading: &str,
+    title: &str,
+    rows: impl IntoIterator<Item = Row<'a>>,
+) -> String {
+    let cells =
+        |(name, kind, description): Row<'_>| vec![format!("`{name}`"), kind, cell(description)];
+    let rows = rows.into_iter().map(cells).collect();
+    tables.add(heading, &[title, "Type", "Description"], rows)
 }
 
 /// Describes all types except request bodies, whose fields are listed with their endpoint. A body
 /// is included if another type refers to it.
-fn types(document: &Value) -> String {
+fn types(tables: &mut Tables, document: &Value) -> String {
     let paths = document["paths"].as_object().unwrap().values();
     let operations = paths.flat_map(|methods| methods.as_object().unwrap().values());
     let bodies = operations.filter_map(|operation| {
         name(&operation["requestBody"]["content"]["application/json"]["schema"])
     });
+    let bodies: BTreeSet<_> = bodies.collect();
     let schemas = document["components"]["schemas"].to_string();
-    let is_referred_to = |name: &&str| schemas.contains(&format!("/schemas/{name}\""));
-    let mut left_out: BTreeSet<_> = bodies.filter(|name| !is_referred_to(name)).collect();
-    left_out.insert("ErrorCode");
     let mut types = "## Types\n\n".to_owned();
-    types += "The following JSON types appear in requests and responses.\n\n";
     for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
-        if left_out.contains(&**name) {
+        let is_body = bodies.contains(&**name);
+        if name == "ErrorCode" || is_body && !schemas.contains(&format!("/schemas/{name}\"")) {
             continue;
         }
-        types += &format!("### {name}\n\n{}\n\n", text(schema, "description"));
-        types += &table("Field", &fields(schema, false));
+        types += &format!("### {name}\n\n");
+        let description = text(schema, "description");
+        let is_long = description.split_whitespace().count() >= TYPE_DESCRIPTION_WORDS_MIN;
+        if is_long || schema["properties"].is_null() {
+            types += &format!("{description}\n\n");
+        }
+        types += &table(tables, name, "Field", fields(schema, is_body));
         for event in schema["oneOf"].as_array().into_iter().flatten() {
-            if let Some(name) = event["properties"]["event"]["enum"][0].as_str() {
-                types += &format!("Event `{name}`: {}\n\n", text(event, "description"));
+            if let Some(kind) = event["properties"]["event"]["enum"][0].as_str() {
+                types += &format!("Event `{kind}`: {}\n\n", text(event, "description"));
                 let mut fields = fields(event, false);
                 fields.retain(|(name, ..)| name != "event");
-                types += &table("Field", &fields);
+                types += &table(tables, name, "Field", fields);
             }
         }
     }

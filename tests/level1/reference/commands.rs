@@ -2,6 +2,8 @@
 
 use clap::{Arg, Command};
 
+use super::tables::Tables;
+
 /// The heading of the options with which a command connects to a cluster. They are the same for all
 /// commands, so the page lists them once.
 const CONNECTION: &str = "Connection options";
@@ -20,14 +22,16 @@ pub(super) fn page() -> String {
     let after = command.get_after_help().unwrap().to_string();
     let (_, exit_codes) = after.split_once("Exit codes:\n").unwrap();
     page += &format!("\n## Exit codes\n\n```text\n{exit_codes}\n```\n\n## {CONNECTION}\n\n");
-    page += &options(command.find_subcommand("acquire").unwrap(), is_connection);
+    let tables = &mut Tables::default();
+    let acquire = command.find_subcommand("acquire").unwrap();
+    page += &options(tables, CONNECTION, acquire, is_connection);
     let others = commands_without(&command, is_connection).join(", ");
-    page += &format!("\nAll commands accept these options, except {others}.\n");
+    page += &format!("All commands accept these options, except {others}.\n");
     let others = commands_without(&command, |argument| argument.get_long() == Some("json"));
     let others = others.join(", ");
-    page += &format!("\n## JSON output\n\nAll commands accept `--json`, except {others}.\n");
+    page += &format!("\n## JSON output\n\nAll commands accept `--json`, except {others}.\n\n");
     for subcommand in visible(&command) {
-        add(subcommand, 2, &mut page);
+        add(tables, subcommand, 2, &mut page);
     }
     page
 }
@@ -42,25 +46,23 @@ fn about(command: &Command) -> String {
 }
 
 /// Adds the section of a command, and those of its subcommands.
-fn add(command: &Command, level: usize, page: &mut String) {
+fn add(tables: &mut Tables, command: &Command, level: usize, page: &mut String) {
     let usage = command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
     let name = command.get_bin_name().unwrap();
     let about = command.get_long_about().or(command.get_about()).unwrap();
-    *page += &format!(
-        "\n{} {name}\n\n{}\n\n```text\n{usage}\n```\n",
-        "#".repeat(level),
-        about.to_string().trim()
-    );
-    let own = options(command, is_own);
-    if !own.is_empty() {
-        *page += &format!("\n{own}");
+    let (hashes, about) = ("#".repeat(level), about.to_string());
+    *page += &format!("{hashes} {name}\n\n{}\n\n", about.trim());
+    // These two forms say no more than the heading.
+    if ![" [OPTIONS]", " <COMMAND>"].contains(&usage.trim_start_matches(name)) {
+        *page += &format!("```text\n{usage}\n```\n\n");
     }
+    *page += &options(tables, name, command, is_own);
     if let Some(after) = command.get_after_help() {
-        *page += &format!("\n```text\n{after}\n```\n");
+        *page += &format!("```text\n{after}\n```\n\n");
     }
     for subcommand in visible(command) {
-        add(subcommand, level + 1, page);
+        add(tables, subcommand, level + 1, page);
     }
 }
 
@@ -71,7 +73,10 @@ fn is_connection(argument: &Arg) -> bool {
 /// Whether an option is listed in the section of its command.
 fn is_own(argument: &Arg) -> bool {
     let help = argument.get_help().map(ToString::to_string);
-    !is_connection(argument) && help.as_deref() != Some(JSON)
+    let help = help.unwrap_or_default();
+    // The usage line already shows an operand such as `<NAME>`, whose help is "Lock name".
+    let is_plain_name = argument.is_positional() && help.split(' ').skip(1).eq(["name"]);
+    !is_connection(argument) && help != JSON && !is_plain_name
 }
 
 /// The names of the commands that have no subcommands, and no option for which `is_wanted` is true.
@@ -88,20 +93,21 @@ fn commands_without(command: &Command, is_wanted: fn(&Arg) -> bool) -> Vec<Strin
 }
 
 /// A table of the options for which `is_listed` is true.
-fn options(command: &Command, is_listed: fn(&Arg) -> bool) -> String {
+fn options(
+    tables: &mut Tables,
+    heading: &str,
+    command: &Command,
+    is_listed: fn(&Arg) -> bool,
+) -> String {
     let arguments = command.get_arguments().filter(|argument| {
         let is_help = ["help", "version"].contains(&argument.get_id().as_str());
         is_listed(argument) && !is_help && !argument.is_hide_set()
     });
-    let rows: String = arguments.map(row).collect();
-    if rows.is_empty() {
-        rows
-    } else {
-        format!("| Option | Description |\n|---|---|\n{rows}")
-    }
+    let rows = arguments.map(row).collect();
+    tables.add(heading, &["Option", "Description"], rows)
 }
 
-fn row(argument: &Arg) -> String {
+fn row(argument: &Arg) -> Vec<String> {
     let help = argument.get_long_help().or(argument.get_help()).unwrap();
     let help = help.to_string();
     let paragraphs = help.split("\n\n").map(|paragraph| {
@@ -125,5 +131,5 @@ fn row(argument: &Arg) -> String {
     }
     let variable = argument.get_env().into_iter();
     sentences.extend(variable.map(|name| format!("Environment variable: `{}`", name.display())));
-    format!("| `{argument}` | {} |\n", sentences.join(". "))
+    vec![format!("`{argument}`"), sentences.join(". ")]
 }

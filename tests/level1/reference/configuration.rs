@@ -61,7 +61,10 @@ pub(super) fn page(file: &str) -> Result<String, String> {
             (false, false) => "Default:",
         };
         page += &format!("### `{table}.{name}`\n\n{description}\n\n");
-        page += &format!("{caption}\n\n```toml\n{toml}\n```\n\n");
+        page += &match toml.split_once(" = ") {
+            Some((_, value)) if !value.contains('\n') => format!("{caption} `{value}`\n\n"),
+            _ => format!("{caption}\n\n```toml\n{toml}\n```\n\n"),
+        };
     }
     Ok(page)
 }
@@ -119,8 +122,8 @@ fn each_setting_has_a_heading_and_a_value() {
     let expected = "## `[a]`\n\nTable.\n\n\
                     ### `a.b`\n\nOne.\n\nTwo.\n\n\
                     This setting is required. Example:\n\n```toml\nb = [\n    1,\n]\n```\n\n\
-                    ### `a.c`\n\nThree.\n\nDefault:\n\n```toml\nc = 2\n```\n\n\
-                    ### `a.d`\n\nFour.\n\nExample:\n\n```toml\nd = 3\n```\n\n";
+                    ### `a.c`\n\nThree.\n\nDefault: `2`\n\n\
+                    ### `a.d`\n\nFour.\n\nExample: `3`\n\n";
     let generated = page(&format!("{START}{settings}")).unwrap();
     assert_eq!(generated, format!("{INTRODUCTION}{expected}"));
 }

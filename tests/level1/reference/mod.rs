@@ -9,6 +9,7 @@ mod commands;
 mod configuration;
 mod metrics;
 mod source;
+mod tables;
 
 use std::path::Path;
 
@@ -19,6 +20,13 @@ use crate::support::one_node;
 const MARKER: &str = "<!-- Generated. README.md says how. -->\n";
 /// Stands for the missing line if the page or the generated text is shorter than the other.
 const END: &str = "(end of the page)";
+/// Sections of the limits that the page omits, because they only repeat the defaults of settings,
+/// or because no request can exceed them.
+const OMITTED_LIMITS: &[&str] = &[
+    "Memory for stored state",
+    "Starting values of fencing tokens, revisions and epochs",
+    "Work per Raft log entry",
+];
 
 /// Compares the generated part of a page, or writes it if `UPDATE` is set.
 fn compare(page: &str, generated: &str) {
@@ -77,6 +85,9 @@ fn reference_of_the_limits_is_current() {
     let mut count = 0;
     for section in sections {
         let (title, constants) = section.split_once('\n').unwrap();
+        if OMITTED_LIMITS.contains(&title) {
+            continue;
+        }
         page += &format!("## {title}\n\n| Limit | Value | Description |\n|---|---|---|\n");
         for limit in source::limits(constants) {
             let source::Limit {

@@ -129,8 +129,6 @@ const RUN_OTHERWISE: &[&str] = &[
     "docs/operations/containers.md",
     // `tests/level2/docs/api_examples.rs` runs the examples from which this page is generated.
     "docs/reference/http.md",
-    // Contains only the command that regenerates the reference.
-    "docs/reference/README.md",
 ];
 
 #[test]
