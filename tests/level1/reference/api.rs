@@ -19,6 +19,7 @@ const COMMON: &[ErrorCode] = &[
     ErrorCode::Internal,
     ErrorCode::Unready,
     ErrorCode::Indeterminate,
+    ErrorCode::StaleRequest,
 ];
 /// Headers that many requests accept. The page's introduction explains them, so the parameter
 /// tables omit them.

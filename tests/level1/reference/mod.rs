@@ -95,6 +95,10 @@ fn reference_of_the_limits_is_current() {
                 value,
                 meaning,
             } = limit;
+            // The page about the configuration has the defaults and the ranges of the settings.
+            if meaning.starts_with("Default of") || meaning.ends_with("` setting.") {
+                continue;
+            }
             page += &format!("| `{name}` | {value} | {meaning} |\n");
             count += 1;
         }
