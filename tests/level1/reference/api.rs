@@ -116,6 +116,10 @@ fn section(tables: &mut Tables, endpoint: &str, operation: &Value, schemas: &Val
         }
     }
     section += &format!("Response: status {}.\n\n", answers.join(", or status "));
+    // The introduction names this error only for requests that need the leader.
+    if endpoint == "GET /readyz" {
+        errors.push("[`unready`](errors.md#unready-503)".to_owned());
+    }
     if !errors.is_empty() {
         section += &format!("Errors: {}.\n\n", errors.join(", "));
     }

@@ -36,8 +36,8 @@ impl Tables {
             if descriptions.flat_map(|it| it.split(' ')).count() >= REFERRED_WORDS_MIN {
                 let repeated = rows.extract_if(.., |row| is_there(row));
                 let names: Vec<_> = repeated.map(|row| row[0].clone()).collect();
-                let (kind, link, names) = (columns[0], link(section), names.join(", "));
-                references += &format!("{kind}s as in {link}: {names}.\n\n");
+                let (names, link) = (names.join(", "), link(section));
+                references += &format!("{names}: see {link}.\n\n");
             }
         }
         let table = format(columns, &rows);
@@ -84,7 +84,7 @@ fn only_long_and_identical_rows_are_replaced_by_a_link() {
     add("A node's state", vec![row("a", long), row("b", "short")]);
     assert_eq!(
         add("Second", vec![row("a", long), row("c", long)]),
-        format!("c: {long}\n\nFields as in [A node's state](#a-nodes-state): a.\n\n")
+        format!("c: {long}\n\na: see [A node's state](#a-nodes-state).\n\n")
     );
     assert_eq!(
         add("Third", vec![row("a", "other"), row("b", "short")]),
@@ -92,6 +92,6 @@ fn only_long_and_identical_rows_are_replaced_by_a_link() {
     );
     assert_eq!(
         add("Fourth", vec![row("c", long)]),
-        "Fields as in [Second](#second): c.\n\n"
+        "c: see [Second](#second).\n\n"
     );
 }
