@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::support::cache::values::{VALUES, read_all, write_all};
 use crate::support::cache::{CacheNode, TIMEOUT, connect, settled};
-use crate::support::calls::{Caller, LONG};
+use crate::support::calls::{Caller, LONG, LONG_MS};
 use crate::support::{cluster_options, metric};
 
 const NEW: &str = env!("CARGO_BIN_EXE_lockring");
@@ -31,15 +31,16 @@ struct Load {
 }
 
 impl Load {
-    async fn compete(self: Arc<Self>, client: Client) {
+    /// Uses plain requests, because the current client library needs the current feature level.
+    async fn compete(self: Arc<Self>, caller: Caller) {
+        let session = caller.open("competitor").await;
         while !self.is_over.load(SeqCst) {
-            let guard = client.lock("contended").ttl(LONG).await.unwrap();
+            let lease = caller.acquire(&session, "contended", LONG_MS).await;
             assert!(!self.is_held.swap(true, SeqCst), "two holders");
-            let fence = guard.fence().number();
-            assert!(self.highest_fence.swap(fence, SeqCst) < fence);
+            assert!(self.highest_fence.swap(lease.fence, SeqCst) < lease.fence);
             tokio::task::yield_now().await;
             self.is_held.store(false, SeqCst);
-            guard.release().await.unwrap();
+            caller.release(&lease).await;
             self.grants.fetch_add(1, SeqCst);
         }
     }
@@ -125,7 +126,7 @@ async fn cluster_and_cache_are_upgraded_from_the_previous_version_under_load() {
     let load = Arc::new(Load::default());
     let client = Client::new(cluster.endpoints()).unwrap();
     let mut tasks: JoinSet<_> = (0..8)
-        .map(|_| Arc::clone(&load).compete(client.clone()))
+        .map(|_| Arc::clone(&load).compete(caller.clone()))
         .collect();
     tasks.spawn(Arc::clone(&load).write(first.address.clone()));
 
@@ -143,6 +144,13 @@ async fn cluster_and_cache_are_upgraded_from_the_previous_version_under_load() {
     restart_with(&mut cluster, 3, NEW).await;
     let is_raised = async || (level(&cluster, 3).await == u64::from(CURRENT)).then_some(());
     wait_for("the new level", TIMEOUT, is_raised).await.unwrap();
+
+    let any = async || client.lock_any(["held", "free"]).ttl(LONG).await.unwrap();
+    any().await.save_and_release("saved").await.unwrap();
+    let guard = any().await;
+    assert_eq!(guard.name(), "free");
+    assert_eq!(guard.checkpoint().as_deref(), Some("saved"));
+    guard.release().await.unwrap();
 
     for cache in &mut caches {
         cache.signal(Signal::TERM);
