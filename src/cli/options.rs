@@ -1,6 +1,7 @@
 //! Options that the subcommands share, and the client that is built from them.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
@@ -64,6 +65,9 @@ const HEADING: &str = "Connection options";
 
 /// The environment variable in which `exec` passes its connection options to its command.
 const EXEC_CONNECTION: &str = "LOCKRING_EXEC_CONNECTION";
+
+/// The content of a token file such as a pipe, which may be readable only once.
+static PIPED_TOKEN: OnceLock<String> = OnceLock::new();
 
 /// Timeout for a call, including its retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -147,6 +151,17 @@ impl Endpoints {
         Ok((EXEC_CONNECTION, serde_json::to_string(&own)?))
     }
 
+    /// Returns the options for the supervisor of `exec`, which cannot read a pipe again.
+    #[cfg(target_os = "linux")]
+    pub(super) fn for_supervisor(&self) -> Self {
+        let mut own = self.clone();
+        if let Some(token) = PIPED_TOKEN.get() {
+            own.token = Some(token.clone());
+            own.token_file = None;
+        }
+        own
+    }
+
     /// Returns the options of a command line that has no connection options.
     pub(super) fn of_environment() -> Option<Self> {
         let command = Self::augment_args(clap::Command::default());
@@ -172,7 +187,12 @@ impl Endpoints {
     /// The access token, if there is one.
     pub(super) fn token(&self) -> Result<Option<String>, Error> {
         match &self.token_file {
-            Some(path) => Ok(Some(read_secret(path, "access token")?)),
+            Some(path) if path.is_file() => read_secret(path, "access token").map(Some),
+            Some(path) => {
+                let read = || read_secret(path, "access token");
+                let token = PIPED_TOKEN.get().cloned().map_or_else(read, Ok)?;
+                Ok(Some(PIPED_TOKEN.get_or_init(|| token).clone()))
+            }
             None => Ok(self.token.as_deref().map(text::clean)),
         }
     }

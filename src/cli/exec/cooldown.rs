@@ -26,7 +26,8 @@ pub(super) struct LeaseAge {
 }
 
 impl LeaseAge {
-    /// Asks the cluster in the background, so that neither the command nor the release is delayed.
+    /// Asks the cluster in the background, so that the command is not delayed. The duration of the
+    /// request counts twice, which can only lengthen the cooldown.
     pub(super) fn of(client: &Client, guard: &LockGuard) -> Self {
         let client = client.clone();
         let session = guard.session();

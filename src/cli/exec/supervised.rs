@@ -68,7 +68,7 @@ impl SupervisedCommand {
             deadline: now.plus(guard.remaining()).nanos(),
             margins,
             session: guard.session(),
-            endpoints: endpoints.clone(),
+            endpoints: endpoints.for_supervisor(),
         };
 
         // Sending this message starts the command, so nothing after it may fail. On an error, the

@@ -68,18 +68,27 @@ async fn supervisor_has_the_access_token_of_its_exec() {
         format!("[[tokens]]\nname = 'worker'\nfile = {path:?}\npermissions = ['lock']\n");
     let cluster = Cluster::start(options).await.unwrap();
 
-    let options = ["--ttl", TTL, "--token", "token-of-a-worker"];
-    let mut exec = Exec::start_with(&cluster, &options, COMMAND);
-    pid_in(&exec.file("itself")).await;
-    exec.process.kill().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let pipe = directory.path().join("pipe");
+    rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
+    let as_text = ["--token", "token-of-a-worker"];
+    let from_pipe = ["--token-file", pipe.to_str().unwrap()];
+    let written = pipe.clone();
+    std::thread::spawn(move || std::fs::write(written, "token-of-a-worker").unwrap());
 
-    let next = lockring_command()
-        .args(["exec", "job", "--endpoints", &cluster.endpoints().join(",")])
-        .args(options)
-        .args(["--wait", "1m", "--", "true"])
-        .output()
-        .unwrap();
-    assert!(next.status.success(), "{next:?}");
+    for [option, value] in [as_text, from_pipe] {
+        let mut exec = Exec::start_with(&cluster, &["--ttl", TTL, option, value], COMMAND);
+        pid_in(&exec.file("itself")).await;
+        exec.process.kill().unwrap();
+
+        let next = lockring_command()
+            .args(["exec", "job", "--endpoints", &cluster.endpoints().join(",")])
+            .args(as_text)
+            .args(["--wait", "1m", "--", "true"])
+            .output()
+            .unwrap();
+        assert!(next.status.success(), "{option}: {next:?}");
+    }
 }
 
 #[tokio::test]
