@@ -159,7 +159,7 @@ func (l *livenessFile) create(cluster, first string) error {
 // findDead calls report with the sessions of each dead process, and deletes that process's liveness
 // file if report returns true. The file stays locked during the call, so that no other process
 // reports the same death. Learning the cluster ID costs a round trip, so findDead calls cluster
-// only if a dead process had sessions.
+// only if an unlocked file has sessions.
 func findDead(cluster func() string, report func(sessions []string) bool) {
 	directory, err := livenessDirectory()
 	if err != nil {
@@ -176,28 +176,33 @@ func findDead(cluster func() string, report func(sessions []string) bool) {
 		if err != nil {
 			continue
 		}
-		sessions, isDead := deadSessions(file)
-		if isDead && (len(sessions) == 0 ||
-			strings.HasPrefix(entry.Name(), cluster()+"-") && report(sessions)) {
+		lines, isUnlocked := readIfUnlocked(file)
+		isNotSessionID := func(line string) bool { return !sessionIDPattern.MatchString(line) }
+		sessions := slices.DeleteFunc(strings.Split(lines, "\n"), isNotSessionID)
+		// The files of clusters that are gone accumulate. Skip them before the search for the
+		// writer, which can read all of /proc.
+		isForeign := len(sessions) > 0 && !strings.HasPrefix(entry.Name(), cluster()+"-")
+		isDead := isUnlocked && !isForeign && !isWriterAlive(lines)
+		if isDead && (len(sessions) == 0 || report(sessions)) {
 			os.Remove(path)
 		}
 		file.Close()
 	}
 }
 
-// deadSessions tries to lock a liveness file, and returns the sessions that it lists. isDead is
-// true if the file's process has died, meaning that the file was unlocked and is not a copy, and
-// that the process cannot be seen alive.
-func deadSessions(file *os.File) (sessions []string, isDead bool) {
+// readIfUnlocked tries to lock a liveness file, and returns the lines after the first. It fails if
+// the file was locked or is a copy.
+func readIfUnlocked(file *os.File) (lines string, ok bool) {
 	first, err := lockLivenessFile(file)
 	if err != nil {
-		return nil, false
+		return "", false
 	}
 	content, err := io.ReadAll(io.LimitReader(file, livenessFileBytesMax))
 	lines, isOriginal := strings.CutPrefix(string(content), first)
-	isNotSessionID := func(line string) bool { return !sessionIDPattern.MatchString(line) }
-	sessions = slices.DeleteFunc(strings.Split(lines, "\n"), isNotSessionID)
-	return sessions, err == nil && isOriginal && !isWriterAlive(lines)
+	if err != nil || !isOriginal {
+		return "", false
+	}
+	return lines, true
 }
 
 // lockLivenessFile locks a liveness file without blocking, and returns the expected first line,

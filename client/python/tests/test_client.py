@@ -431,6 +431,21 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(os.fstat(reused).st_size, 0)
             os.close(reused)
 
+    def test_writers_of_liveness_files_of_other_clusters_are_not_searched_for(self) -> None:
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            mock.patch.dict(os.environ, LOCKRING_LIFE_DIR=directory),
+            mock.patch("lockring._liveness._is_writer_alive", return_value=False) as search,
+        ):
+            for nth in range(3):
+                with open(f"{directory}/0123456789abcdef-{nth}", "w") as file:
+                    info = os.fstat(file.fileno())
+                    file.write(f"{info.st_dev} {info.st_ino}\n{1:032}\n")
+            with closing(Client(ENDPOINTS)) as client, client.lock("among-others"):
+                # The first file makes the client ask for the cluster ID.
+                texts = [each.args[0] for each in search.call_args_list]
+                self.assertEqual(sum(b"%032d" % 1 in text for text in texts), 1)
+
     def test_errors_can_be_sent_to_another_process(self) -> None:
         for error in (Refused({"code": "invalid"}), NotServed("a", {"http": "b"}), LockLost("c")):
             copy = pickle.loads(pickle.dumps(error))

@@ -361,11 +361,13 @@ async fn report_deaths(transport: Arc<Transport>) {
         if path.extension().is_none()
             && let Some((sessions, _locked)) = sessions_if_dead(&path)
         {
-            if sessions.is_empty() {
-                let _ = fs::remove_file(path);
-            } else {
-                has_dead_sessions = true;
+            // The files of clusters that are gone accumulate, and the search for each writer can
+            // read all of `/proc`, so stop at the first file that has sessions.
+            has_dead_sessions = !sessions.is_empty();
+            if has_dead_sessions {
+                break;
             }
+            let _ = fs::remove_file(path);
         }
     }
     if !has_dead_sessions {

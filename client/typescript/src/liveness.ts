@@ -193,13 +193,15 @@ async function reportIfDead(cluster: Cluster, path: string): Promise<void> {
     // a copy.
     const expectedLine = firstLine(descriptor);
     if (read(descriptor, expectedLine.length) !== expectedLine) return;
-    if (isWriterAlive(read(descriptor, HEAD_BYTES_MAX))) return;
-    // Learning the cluster ID costs a round trip, so ask only if the file has sessions.
+    // Learning the cluster ID costs a round trip, so ask only if a dead process had sessions.
     const isForeign = async (): Promise<boolean> =>
       readSessions(descriptor).length > 0 && !basename(path).startsWith(`${await idOf(cluster)}-`);
-    // Running `flock` takes milliseconds, and the files of clusters that are gone accumulate, so
-    // skip those first. Check again with the lock, because the writer may have added sessions.
-    if ((await isForeign()) || !(await flock(descriptor)) || (await isForeign())) return;
+    // The files of clusters that are gone accumulate. Skip them as early as possible, because
+    // searching for a writer and running `flock` each take milliseconds.
+    if (cluster.id && (await isForeign())) return;
+    if (isWriterAlive(read(descriptor, HEAD_BYTES_MAX)) || (await isForeign())) return;
+    // The writer may have added its first session before the file was unlocked.
+    if (!(await flock(descriptor)) || (await isForeign())) return;
     const sessions = readSessions(descriptor);
     while (sessions.length > 0) await Promise.all(sessions.splice(-ENTRIES_MAX).map(report));
     fs.rmSync(path, { force: true });

@@ -182,24 +182,27 @@ describe("features", { concurrency: true }, () => {
     assert.deepEqual(fs.readdirSync(folder), []);
   });
 
-  it("starts no program for the liveness files of other clusters", async () => {
+  it("neither locks the liveness files of other clusters nor searches for their writers", async () => {
     const folder = temporaryFolder();
     const files = ["0123456789abcdef-0", "0123456789abcdef-1"].map((name) => `${folder}/${name}`);
     for (const file of files) {
       fs.writeFileSync(file, "");
       const { dev, ino } = fs.statSync(file, { bigint: true });
-      fs.writeFileSync(file, `${dev} ${ino}\n${"1".repeat(32)}\n`);
+      fs.writeFileSync(file, `${dev} ${ino}\nprocess 7 1 pid:[1]\n${"1".repeat(32)}\n`);
     }
     const { line } = run(`
       import { subscribe } from "node:diagnostics_channel";
+      import fs from "node:fs";
       process.env.LOCKRING_LIFE_DIR = "${folder}";
-      let programs = 0;
+      let [programs, searches] = [0, 0];
+      const { readdirSync } = fs;
+      fs.readdirSync = (path) => ((searches += path === "/proc"), readdirSync(path));
       subscribe("child_process", () => programs++);
       await client.lock("among-others", { ttlMs: ${LONG_MS} });
       await client.holders("among-others");
-      process.once("beforeExit", () => console.log(String(programs)));`);
-    // This one locks the client's own file.
-    assert.equal(await line(), "1");
+      process.once("beforeExit", () => console.log("%d %d", programs, searches));`);
+    // The program locks the client's own file. The search precedes the request for the cluster ID.
+    assert.equal(await line(), "1 1");
     assert.ok(files.every(fs.existsSync));
   });
 

@@ -15,7 +15,7 @@ import re
 import stat
 from contextlib import suppress
 from pathlib import Path
-from typing import Iterator, Optional
+from typing import Callable, Iterator, Optional
 
 from ._text import clean
 
@@ -53,8 +53,12 @@ def directory() -> Path:
     return path
 
 
-def find_dead() -> Iterator[tuple[Path, list[str]]]:
-    """Yields the path and the session IDs of each liveness file whose process has died."""
+def find_dead(cluster: Callable[[], str]) -> Iterator[tuple[Path, list[str]]]:
+    """Yields the path and the session IDs of each liveness file whose process has died.
+
+    Once `cluster` returns an ID, the sessions of other clusters are skipped. Their files
+    accumulate, and the search for a writer can read all of `/proc`.
+    """
     for path in directory().glob("*-*"):
         # Skip `.new` files, which are still being created and may not be locked yet.
         if path.suffix:
@@ -65,10 +69,13 @@ def find_dead() -> Iterator[tuple[Path, list[str]]]:
                 continue
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             text = file.read(_READ_BYTES_MAX)
+            sessions = re.findall("(?m)^[0-9a-f]{32}$", text.decode("latin-1"))
+            if sessions and not path.name.startswith(cluster()):
+                continue
             if text.startswith(_first_line(info)) and not _is_writer_alive(text):
                 # The file stays locked while the caller reports the sessions, so that no other
                 # process reports the same death.
-                yield path, re.findall("(?m)^[0-9a-f]{32}$", text.decode("latin-1"))
+                yield path, sessions
 
 
 def _open_nonblocking(path: str, flags: int) -> int:

@@ -153,7 +153,7 @@ class Sessions:
         report fails, the liveness file remains, so that another process can retry.
         """
         with suppress(OSError):
-            for path, session_ids in find_dead():
+            for path, session_ids in find_dead(lambda: self.cluster.settings.cluster_id):
                 # Learning the cluster ID costs a round trip, so ask only if there are sessions.
                 if session_ids and not path.name.startswith(f"{await self._cluster_id()}-"):
                     continue
