@@ -51,7 +51,8 @@ fn add(tables: &mut Tables, command: &Command, level: usize, page: &mut String) 
     let usage = usage.trim_start_matches("Usage: ");
     let name = command.get_bin_name().unwrap();
     let about = command.get_long_about().or(command.get_about()).unwrap();
-    let (hashes, about) = ("#".repeat(level), about.to_string());
+    let about = about.to_string();
+    let hashes = "#".repeat(level);
     *page += &format!("{hashes} {name}\n\n{}\n\n", about.trim());
     // These two forms say no more than the heading.
     if ![" [OPTIONS]", " <COMMAND>"].contains(&usage.trim_start_matches(name)) {

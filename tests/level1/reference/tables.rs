@@ -36,8 +36,7 @@ impl Tables {
             if descriptions.flat_map(|it| it.split(' ')).count() >= REFERRED_WORDS_MIN {
                 let repeated = rows.extract_if(.., |row| is_there(row));
                 let names: Vec<_> = repeated.map(|row| row[0].clone()).collect();
-                let (names, link) = (names.join(", "), link(section));
-                references += &format!("{names}: see {link}.\n\n");
+                references += &format!("{}: see {}.\n\n", names.join(", "), link(section));
             }
         }
         let table = format(columns, &rows);
