@@ -420,6 +420,20 @@ impl Plan {
         })
     }
 
+    /// The remaining keys of a command with multiple keys, if the next operation is the first in a
+    /// group of `group` operations.
+    pub(crate) fn keys_ahead<'a>(
+        &self,
+        request: Args<'a>,
+        group: usize,
+    ) -> Option<impl Iterator<Item = &'a [u8]> + use<'a>> {
+        let RemainingOperations::Keys { next, width } = self.remaining else {
+            return None;
+        };
+        let is_due = next + width < request.len() && (next - 1).is_multiple_of(group * width);
+        is_due.then(|| request.from(next).iter().step_by(width))
+    }
+
     /// Whether no operation remains.
     pub(crate) fn is_done(&self, request: Args<'_>) -> bool {
         match &self.remaining {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use lockring_resp::Args;
 
 use crate::command::{Operation, OwnedOperation, Plan};
+use crate::entries::PREFETCH_KEYS;
 use crate::input::Input;
 use crate::limits::{MESSAGE_BYTES_MAX, TIME_SLICE, UNAUTHENTICATED_BYTES_MAX};
 use crate::node::Node;
@@ -198,6 +199,9 @@ impl<'a> Dispatcher<'a> {
             return Ok(());
         };
 
+        if let Some(keys) = plan.keys_ahead(request, PREFETCH_KEYS) {
+            store.prefetch(keys);
+        }
         if let Some(operation) = plan.peek(request) {
             match &mut self.transaction {
                 Some(transaction) => {

@@ -13,13 +13,16 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
-use std::hash::{Hash, Hasher};
+use std::hash::{BuildHasher, Hash, Hasher};
+use std::hint::black_box;
+use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use indexmap::IndexSet;
-use indexmap::set::MutableValues;
-use lockring_core::SLOTS;
+use indexmap::IndexMap;
+use indexmap::map::raw_entry_v1::RawEntryMut;
+use indexmap::map::{MutableKeys, RawEntryApiV1};
+use lockring_core::{SLOTS, slot_of};
 use serde::{Deserialize, Serialize};
 
 /// The memory that an entry uses in addition to its key and value.
@@ -42,6 +45,11 @@ const USES_MAX: u8 = 8;
 /// entries were inserted at about the same time, so sampling them in order would compare only
 /// entries of similar age.
 const STRIDE: u32 = 2_654_435_769;
+
+/// How many keys [`Entries::prefetch`] handles at once.
+pub(crate) const PREFETCH_KEYS: usize = 32;
+/// Longer keys are not prefetched, because hashing them again costs more than it saves.
+const PREFETCH_KEY_BYTES_MAX: usize = 256;
 
 /// A key with its value. Entries are compared by their keys.
 #[derive(Debug)]
@@ -147,8 +155,8 @@ impl Eq for Entry {}
 #[derive(Debug)]
 pub(crate) struct Entries {
     /// The tables, indexed by slot. The hasher is randomly seeded, so clients cannot craft
-    /// colliding keys.
-    tables: Vec<IndexSet<Entry>>,
+    /// colliding keys. They are maps, because `IndexSet` has no lookup by hash.
+    tables: Vec<IndexMap<Entry, ()>>,
     /// The slots that have entries.
     occupied: BTreeSet<u16>,
     /// The slot that the eviction cursor is sampling.
@@ -164,7 +172,7 @@ pub(crate) struct Entries {
 impl Entries {
     pub(crate) fn new() -> Self {
         Self {
-            tables: (0..SLOTS).map(|_| IndexSet::new()).collect(),
+            tables: (0..SLOTS).map(|_| IndexMap::new()).collect(),
             occupied: BTreeSet::new(),
             cursor_slot: 0,
             cursor_steps: 0,
@@ -187,11 +195,35 @@ impl Entries {
     }
 
     pub(crate) fn get(&self, slot: u16, key: &[u8]) -> Option<&Entry> {
-        self.tables[usize::from(slot)].get(key)
+        let (entry, ()) = self.tables[usize::from(slot)].get_key_value(key)?;
+        Some(entry)
+    }
+
+    /// Loads the entries of the first [`PREFETCH_KEYS`] keys into the CPU's cache.
+    ///
+    /// In a large cache, a lookup spends most of its time waiting for a chain of memory reads. Each
+    /// loop below is short enough for the CPU to wait for many keys at the same time.
+    pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let keys: Vec<_> = keys
+            .take(PREFETCH_KEYS)
+            .filter(|key| key.len() <= PREFETCH_KEY_BYTES_MAX)
+            .map(|key| (&self.tables[usize::from(slot_of(key))], key))
+            .collect();
+        let hashes: Vec<_> = keys
+            .into_iter()
+            .map(|(table, key)| (table, table.hasher().hash_one(key)))
+            .collect();
+        let found: Vec<_> = hashes
+            .into_iter()
+            .filter_map(|(table, hash)| table.raw_entry_v1().from_hash(hash, |_| true))
+            .collect();
+        for (entry, ()) in found {
+            black_box(entry.data.first().copied());
+        }
     }
 
     pub(crate) fn get_mut(&mut self, slot: u16, key: &[u8]) -> Option<&mut Entry> {
-        let (_, entry) = self.tables[usize::from(slot)].get_full_mut2(key)?;
+        let (_, entry, ()) = self.tables[usize::from(slot)].get_full_mut2(key)?;
         Some(entry)
     }
 
@@ -206,7 +238,7 @@ impl Entries {
         end: usize,
     ) -> impl Iterator<Item = (usize, &Entry)> {
         let table = &self.tables[usize::from(slot)];
-        table[..end.min(table.len())].iter().enumerate().rev()
+        table[..end.min(table.len())].keys().enumerate().rev()
     }
 
     /// Inserts an entry. If the key already exists, the new entry inherits the old entry's access
@@ -223,16 +255,23 @@ impl Entries {
         }
 
         self.bytes += entry.bytes();
-        let (index, replaced) = table.replace_full(entry);
-        let entry = table.get_index_mut2(index).expect("it was just inserted");
-        match replaced {
-            Some(replaced) => {
+        let hash = table.hasher().hash_one(entry.key());
+        match table
+            .raw_entry_mut_v1()
+            .from_key_hashed_nocheck(hash, entry.key())
+        {
+            RawEntryMut::Occupied(occupied) => {
+                let stored = occupied.into_key();
+                let replaced = mem::replace(stored, entry);
                 self.bytes -= replaced.bytes();
-                entry.uses = replaced.uses;
+                stored.uses = replaced.uses;
+                stored
             }
-            None => self.len += 1,
+            RawEntryMut::Vacant(vacant) => {
+                self.len += 1;
+                vacant.insert_hashed_nocheck(hash, entry, ()).0
+            }
         }
-        entry
     }
 
     pub(crate) fn remove(&mut self, slot: u16, key: &[u8]) -> Option<Entry> {
@@ -243,7 +282,7 @@ impl Entries {
     /// Removes the entries of `slot` that match `is_selected`, and returns how many were removed.
     pub(crate) fn remove_if(&mut self, slot: u16, is_selected: impl Fn(&Entry) -> bool) -> usize {
         let len_before = self.len;
-        self.tables[usize::from(slot)].retain(|entry| {
+        self.tables[usize::from(slot)].retain(|entry, ()| {
             if !is_selected(entry) {
                 return true;
             }
@@ -267,7 +306,7 @@ impl Entries {
         let mut victim = None;
         for _ in 0..samples.min(self.len) {
             let (slot, index) = self.advance_cursor();
-            let entry = &self.tables[usize::from(slot)][index];
+            let entry = &self.tables[usize::from(slot)].keys()[index];
             if entry.expires_at <= expired_by {
                 return self.remove_at(slot, index);
             }
@@ -298,7 +337,7 @@ impl Entries {
     }
 
     fn remove_at(&mut self, slot: u16, index: usize) -> Entry {
-        let entry = self.tables[usize::from(slot)]
+        let (entry, ()) = self.tables[usize::from(slot)]
             .swap_remove_index(index)
             .expect("the caller has found it");
         self.len -= 1;

@@ -141,6 +141,11 @@ impl Store {
             .filter(|entry| entry.is_live(self.unix_ms))
     }
 
+    /// Speeds up the next lookups of `keys`. See [`Entries::prefetch`].
+    pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.entries.prefetch(keys);
+    }
+
     /// The length of a key's value, even if the value has expired, or 0 if there is no value.
     pub(crate) fn value_len(&self, slot: u16, key: &[u8]) -> usize {
         self.entries.get(slot, key).map_or(0, Entry::value_len)
