@@ -492,6 +492,31 @@ mod tests {
     }
 
     #[test]
+    fn keys_ahead_are_offered_once_per_group() {
+        for (line, expected) in [
+            ("mget a b c d e", &["abcde", "cde"][..]),
+            ("mset a 1 b 2 c 3 d 4", &["abcd", "cd"]),
+            ("mget a", &[]),
+            ("set a b nx", &[]),
+            ("keys *", &[]),
+        ] {
+            let request =
+                OwnedOperation::new(Command::Get, 0, None, line.split(' ').map(str::as_bytes));
+            let request = request.borrow().args;
+            let mut plan = Plan::parse(request, || 1).unwrap().unwrap();
+
+            let mut offered = Vec::new();
+            while !plan.is_done(request) {
+                if let Some(keys) = plan.keys_ahead(request, 2) {
+                    offered.push(keys.map(String::from_utf8_lossy).collect::<String>());
+                }
+                plan.advance();
+            }
+            assert_eq!(offered, expected, "{line}");
+        }
+    }
+
+    #[test]
     fn invalid_request_is_rejected_before_any_operation() {
         let long_pattern = "a".repeat(1_025);
         for (line, expected) in [
