@@ -22,6 +22,13 @@ jobs:
           # The lints compare the formats of each released version with its tag.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
       - run: .ci/prepare-runner
       - uses: actions/cache@v5
         with:

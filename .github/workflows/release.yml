@@ -23,6 +23,13 @@ jobs:
       - name: Check that the tag names this version
         if: github.event_name == 'push'
         run: grep --line-regexp --fixed-strings "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
       - run: .ci/prepare-runner
       # The build of the image for ARM runs a command in it.
       - run: tests/tools/apt qemu-user-static
