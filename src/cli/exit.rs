@@ -1,13 +1,7 @@
 //! Maps errors to the exit codes that scripts branch on.
 
-use std::process::ExitCode;
-
 use lockring_client::Error;
 use lockring_client::wire::{Certainty, ErrorCode};
-
-use super::hint::hint;
-use super::options::{Endpoints, block_on};
-use super::print;
 
 // The exit codes that `lockring --help` lists.
 pub(super) const FAILURE: u8 = 1;
@@ -44,40 +38,6 @@ impl Exit {
     }
 }
 
-/// Prints the error, if any, and returns the exit code. If `endpoints` is set and a call failed
-/// because the cluster is unavailable, also prints a troubleshooting hint.
-pub(super) fn report(result: anyhow::Result<()>, endpoints: Option<&Endpoints>) -> ExitCode {
-    let Err(error) = result else {
-        return ExitCode::SUCCESS;
-    };
-
-    let exit = error.downcast_ref::<Exit>();
-    let call = error.downcast_ref::<Error>();
-    let code = match (exit, call) {
-        (Some(exit), _) => exit.code,
-        (None, Some(call)) => code_of_call(call),
-        (None, None) => FAILURE,
-    };
-
-    if exit.is_none_or(|exit| !exit.message.is_empty()) {
-        // Stop at the client's `Error`, whose message already includes its causes.
-        let last = error.chain().position(|cause| cause.is::<Error>());
-        let causes: Vec<_> = error
-            .chain()
-            .take(last.map_or(usize::MAX, |last| last + 1))
-            .map(ToString::to_string)
-            .collect();
-        let value = call.map(holder_value).unwrap_or_default();
-        print::message(format_args!("lockring: {}{value}", causes.join(": ")));
-    }
-    if let (Some(call), Some(endpoints)) = (call, endpoints)
-        && let Ok(Some(hint)) = block_on(async { Ok(hint(call, endpoints).await) })
-    {
-        print::message(hint);
-    }
-    ExitCode::from(code)
-}
-
 /// Returns the value of the lease that caused a rejection, as a clause to append to the error
 /// message. Holders often use the value to say why they have the lock. The result is empty if there
 /// is no such value.
@@ -90,7 +50,7 @@ pub(super) fn holder_value(error: &Error) -> String {
 }
 
 /// The exit code for a failed call to the cluster.
-fn code_of_call(error: &Error) -> u8 {
+pub(super) fn code_of_call(error: &Error) -> u8 {
     match error {
         Error::Invalid { .. } => USAGE,
         Error::NoAnswer { .. } | Error::Distrusted { .. } | Error::Foreign { .. } => UNAVAILABLE,
@@ -133,18 +93,9 @@ fn code_of_call(error: &Error) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use lockring_client::wire::Problem;
 
     use super::*;
-
-    #[test]
-    fn lost_connection_is_a_failure() {
-        let lost = io::Error::from(io::ErrorKind::BrokenPipe);
-        let error = anyhow::Error::from(lost).context("a worker lost its connection");
-        assert_eq!(report(Err(error), None), ExitCode::FAILURE);
-    }
 
     #[test]
     fn first_attempt_has_exit_code_5_only_if_the_cluster_is_unavailable() {

@@ -26,6 +26,7 @@ mod kept;
 mod locks;
 mod mode;
 mod options;
+mod outcome;
 mod print;
 mod recover;
 mod release;
@@ -177,7 +178,7 @@ pub fn main() -> ExitCode {
     let command = command();
     if let Err(error) = environment::restart_unless_clean(&command) {
         let error = anyhow::Error::from(error).context("cannot clean the environment variables");
-        return exit::report(Err(error), None);
+        return outcome::report(Err(error), None);
     }
 
     let parsed = command.try_get_matches().and_then(|matches| {
@@ -226,7 +227,7 @@ pub fn main() -> ExitCode {
         Command::Completions(command) => command.run(),
         Command::CompileScript => compile_for_parent().map_err(Into::into),
     };
-    exit::report(result, endpoints.as_ref())
+    outcome::report(result, endpoints.as_ref())
 }
 
 /// Returns the clap definition of the whole command line, with the subcommands grouped in its help.

@@ -18,7 +18,8 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use super::{Findings, ObservedRevisions, Rule, event_streams};
+use super::rule::{Findings, Rule};
+use super::{ObservedRevisions, event_streams};
 use crate::clock::MS;
 use crate::history::{Call, Event, History, Log, Row};
 

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-use super::Findings;
 use super::linearizability::rows;
+use super::rule::Findings;
 use crate::history::{Call, Log};
 
 pub(super) const COMPLETE: &str = "an event stream delivers every event once and in order, or \

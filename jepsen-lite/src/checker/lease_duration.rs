@@ -9,8 +9,9 @@
 
 use serde_json::Value;
 
+use super::ObservedRevisions;
 use super::lifetimes::{expired, lifetimes};
-use super::{Findings, ObservedRevisions, Rule};
+use super::rule::{Findings, Rule};
 use crate::clock::MS;
 use crate::history::{CLOCK, Call, History, LEADERLESS, Log, NEMESIS, Row};
 

@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde_json::Value;
 
-use super::{Findings, Rule, waits};
+use super::rule::{Findings, Rule};
+use super::waits;
 use crate::clock::MS;
 use crate::history::{Call, CallStatus, History, Log, Row};
 

@@ -8,7 +8,7 @@ use lockring_client::Mode;
 use serde_json::from_value;
 
 use super::lifetimes::expired;
-use super::{Findings, Rule};
+use super::rule::{Findings, Rule};
 use crate::history::{Call, History, Log, Row};
 
 const EXCLUSION: &str = "the service's own log never shows concurrent incompatible leases";

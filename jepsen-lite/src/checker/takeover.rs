@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::{Findings, Rule};
+use super::rule::{Findings, Rule};
 use crate::history::{Call, History, Log, Row};
 
 const ONE_LEASE: &str =

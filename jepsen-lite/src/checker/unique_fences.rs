@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::{Findings, Rule};
+use super::rule::{Findings, Rule};
 use crate::history::{Call, History};
 
 const UNIQUE: &str = "no fencing token is issued twice, even if acknowledged writes were lost";

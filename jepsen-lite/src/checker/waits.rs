@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::Findings;
+use super::rule::Findings;
 use crate::history::{Call, CallStatus, Log, Row};
 
 pub(super) const KEEPS_POSITION: &str = "a retried request keeps its queue position";

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use rand::RngExt;
 use serde_json::{Value, json};
 
-use crate::checker::{Findings, Rule};
+use crate::checker::rule::{Findings, Rule};
 use crate::client::{self, CLIENTS_PER_WORKLOAD, Client, Reply, Resp};
 use crate::history::{Call, Event, History, Kind};
 

@@ -22,7 +22,7 @@ use std::fmt;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::checker::Rule;
+use crate::checker::rule::Rule;
 use crate::client::{CLIENTS_PER_WORKLOAD, Client};
 
 /// A workload.

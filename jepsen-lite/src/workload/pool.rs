@@ -13,7 +13,7 @@ use rand::seq::SliceRandom;
 use serde_json::{Value, json};
 
 use crate::checker::linearizability::requested_locks;
-use crate::checker::{Findings, Rule};
+use crate::checker::rule::{Findings, Rule};
 use crate::client::{Client, Outcome, Request, Session, draft};
 use crate::history::{Call, Event, History, Row};
 

@@ -12,7 +12,7 @@ use lockring_client::wire::route;
 use serde_json::json;
 
 use crate::checker::linearizability::rows;
-use crate::checker::{Findings, Rule};
+use crate::checker::rule::{Findings, Rule};
 use crate::client::{Client, Request, Session, draft};
 use crate::history::{Call, History};
 

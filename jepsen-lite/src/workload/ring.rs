@@ -19,7 +19,7 @@ use rand::RngExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::checker::Rule;
+use crate::checker::rule::Rule;
 use crate::client::{self, Client, Outcome, Request, Session, select_fields};
 use crate::history::Event;
 

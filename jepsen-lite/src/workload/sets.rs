@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 
-use crate::checker::{Findings, Rule};
+use crate::checker::rule::{Findings, Rule};
 use crate::client::{Client, draft};
 use crate::history::{Call, CallStatus, Event, History, Kind};
 use crate::options::TOKEN;

@@ -21,6 +21,7 @@
 //!
 //! The history is not replicated and can differ between nodes, so decisions must not depend on it.
 
+mod error;
 mod gaps;
 mod row;
 mod query;
@@ -44,7 +45,8 @@ use std::time::Duration;
 use lockring_core::{Event, LockName};
 use parking_lot::Mutex;
 
-use self::store::{Store, StoreError};
+use self::error::StoreError;
+use self::store::Store;
 use self::worker::{EventBatch, Job, ROW_EVENTS, Shared, Worker};
 
 pub use self::gaps::Gap;

@@ -17,7 +17,7 @@
 
 use lockring_core::{Event, EventData, LockName, codec};
 
-use super::store::StoreError;
+use super::error::StoreError;
 
 /// A row's uncompressed events and its lock index.
 #[derive(Clone, Debug, Default)]

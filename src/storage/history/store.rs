@@ -37,6 +37,7 @@ use sled::{Db, IVec};
 
 use super::Options;
 use super::counts::{Counts, counter_index};
+use super::error::StoreError;
 use super::gaps::{Gap, Gaps};
 use super::query::{Cursor, HistoryPage, Query};
 use super::row::{self, Head, Row, number};
@@ -82,26 +83,6 @@ const READ_EVENTS_MAX: usize = 300_000;
 /// retry.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const UNLOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Why the database could not be opened, read or written.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum StoreError {
-    #[error("{0}")]
-    Sled(#[from] sled::Error),
-    #[error("a row cannot be decoded: {0}")]
-    Row(#[from] codec::Error),
-    #[error("{0}")]
-    Format(&'static str),
-    #[error("{0}")]
-    Io(#[from] std::io::Error),
-}
-
-impl StoreError {
-    /// Whether the database is corrupt or has an incompatible format, as opposed to an I/O error.
-    pub(super) fn is_corruption(&self) -> bool {
-        !matches!(self, Self::Sled(sled::Error::Io(_)) | Self::Io(_))
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct Store {

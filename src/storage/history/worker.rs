@@ -11,7 +11,8 @@ use std::{fs, io};
 use lockring_core::Event;
 use parking_lot::Mutex;
 
-use super::store::{Store, StoreError};
+use super::error::StoreError;
+use super::store::Store;
 use super::{Events, HistoryError, Options, StopReason};
 use crate::clock;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::checker::lifetimes::{Lifetime, lifetimes};
-use crate::checker::{Findings, Rule};
+use crate::checker::rule::{Findings, Rule};
 use crate::history::{Call, Event, History};
 
 const PROMISE: &str = "no two members serve a slot at the same time, if they follow the table \

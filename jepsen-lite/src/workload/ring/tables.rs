@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use crate::checker::lifetimes::{Lifetime, lifetimes};
 use crate::checker::linearizability::rows;
-use crate::checker::{Findings, Rule};
+use crate::checker::rule::{Findings, Rule};
 use crate::history::{Call, Event, History, Log};
 
 const EPOCHS_INCREASE: &str =

@@ -435,7 +435,7 @@ fn sync_reports_its_failure_although_the_history_has_started_again() {
     impl AsRef<[Event]> for Failing {
         fn as_ref(&self) -> &[Event] {
             if self.uses.fetch_add(1, Relaxed) == 2 {
-                self.shared.fail(store::StoreError::Format("a test"));
+                self.shared.fail(error::StoreError::Format("a test"));
             }
             &[]
         }
@@ -463,7 +463,7 @@ fn corrupt_database_is_set_aside_despite_a_later_failure() {
     let history = open(&dir, test_options());
     history.gaps().expect("the database has been opened");
     let blocked = block(&history);
-    let corrupt = store::StoreError::Format("a test");
+    let corrupt = error::StoreError::Format("a test");
     let first = history.shared.fail(corrupt);
     let second = history.shared.fail_unresponsive();
     assert_eq!(second.to_string(), first.to_string());
