@@ -13,7 +13,7 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher, Hash, Hasher};
+use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::hint::black_box;
 use std::mem;
 use std::sync::Arc;
@@ -154,9 +154,10 @@ impl Eq for Entry {}
 /// All entries of a node, with one hash table per slot.
 #[derive(Debug)]
 pub(crate) struct Entries {
-    /// The tables, indexed by slot. The hasher is randomly seeded, so clients cannot craft
-    /// colliding keys. They are maps, because `IndexSet` has no lookup by hash.
+    /// The tables, indexed by slot. They are maps, because `IndexSet` has no lookup by hash.
     tables: Vec<IndexMap<Entry, ()>>,
+    /// The hasher of all tables. It is randomly seeded, so clients cannot craft colliding keys.
+    hasher: RandomState,
     /// The slots that have entries.
     occupied: BTreeSet<u16>,
     /// The slot that the eviction cursor is sampling.
@@ -171,8 +172,11 @@ pub(crate) struct Entries {
 
 impl Entries {
     pub(crate) fn new() -> Self {
+        let hasher = RandomState::new();
+        let new_table = |_| IndexMap::with_hasher(hasher.clone());
         Self {
-            tables: (0..SLOTS).map(|_| IndexMap::new()).collect(),
+            tables: (0..SLOTS).map(new_table).collect(),
+            hasher,
             occupied: BTreeSet::new(),
             cursor_slot: 0,
             cursor_steps: 0,
@@ -201,21 +205,17 @@ impl Entries {
 
     /// Loads the entries of the first [`PREFETCH_KEYS`] keys into the CPU's cache.
     ///
-    /// In a large cache, a lookup spends most of its time waiting for a chain of memory reads. Each
-    /// loop below is short enough for the CPU to wait for many keys at the same time.
+    /// In a large cache, a lookup spends most of its time waiting for a chain of memory reads.
+    /// Here, the loops with these reads are short enough for the CPU to wait for many keys at once.
     pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        let keys: Vec<_> = keys
+        let hashes: Vec<_> = keys
             .take(PREFETCH_KEYS)
             .filter(|key| key.len() <= PREFETCH_KEY_BYTES_MAX)
-            .map(|key| (&self.tables[usize::from(slot_of(key))], key))
-            .collect();
-        let hashes: Vec<_> = keys
-            .into_iter()
-            .map(|(table, key)| (table, table.hasher().hash_one(key)))
+            .map(|key| (usize::from(slot_of(key)), self.hasher.hash_one(key)))
             .collect();
         let found: Vec<_> = hashes
             .into_iter()
-            .filter_map(|(table, hash)| table.raw_entry_v1().from_hash(hash, |_| true))
+            .filter_map(|(slot, hash)| self.tables[slot].raw_entry_v1().from_hash(hash, |_| true))
             .collect();
         for (entry, ()) in found {
             black_box(entry.data.first().copied());
@@ -255,7 +255,7 @@ impl Entries {
         }
 
         self.bytes += entry.bytes();
-        let hash = table.hasher().hash_one(entry.key());
+        let hash = self.hasher.hash_one(entry.key());
         match table
             .raw_entry_mut_v1()
             .from_key_hashed_nocheck(hash, entry.key())
