@@ -165,20 +165,30 @@ BEGIN
     PERFORM lockring.unprotect(inhrelid) FROM pg_inherits WHERE inhparent = written;
 END $$;
 
--- The unprotected partitions and child tables of protected tables.
+-- The partitions and child tables of protected tables that need their parent's prefix: those that
+-- are unprotected, and those that the current transaction has attached with another prefix.
 CREATE OR REPLACE VIEW lockring.new_children AS
 SELECT inhparent AS parent, inhrelid AS child, prefix
-FROM pg_inherits JOIN lockring.triggers ON written = inhparent AND name = 'lockring'
-WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = inhrelid AND tgname = 'lockring');
+FROM pg_inherits JOIN lockring.triggers AS inherited ON written = inhparent AND name = 'lockring'
+WHERE NOT EXISTS (
+    SELECT FROM lockring.triggers AS own WHERE own.written = inhrelid AND own.name = 'lockring'
+        AND (own.prefix = inherited.prefix OR age(pg_inherits.xmin) > 0));
 
 -- Protects a table when it becomes a partition or child of a protected table. PostgreSQL itself
 -- copies no TRUNCATE trigger to a partition, and no trigger at all to a child table.
 CREATE OR REPLACE FUNCTION lockring.protect_new_children() RETURNS event_trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    link record;
 BEGIN
-    PERFORM lockring.protect(child, prefix) FROM lockring.new_children
-    WHERE ARRAY[parent, child] && ARRAY(
-        SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass);
+    -- A single join can get a plan that compares all triggers with all partitions.
+    FOR link IN SELECT inhparent, inhrelid FROM pg_inherits
+        WHERE ARRAY[inhparent, inhrelid] && ARRAY(
+            SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass)
+    LOOP
+        PERFORM lockring.protect(child, prefix) FROM lockring.new_children
+        WHERE parent = link.inhparent AND child = link.inhrelid;
+    END LOOP;
 END $$;
 
 -- The triggers use these objects with the privileges of the current user.
@@ -186,10 +196,18 @@ GRANT SELECT ON lockring.triggers, lockring.new_children TO public;
 GRANT EXECUTE ON FUNCTION lockring.has_entered, lockring.must_check_rows, lockring.check,
     lockring.add_triggers, lockring.protect TO public;
 
-DO $$ BEGIN
-    -- Upgrade the triggers of an existing installation.
+-- Upgrade the triggers of an existing installation.
+DO $$
+DECLARE
+    -- Replacing a trigger resets ENABLE ALWAYS.
+    enable_always text := (
+        SELECT string_agg(
+            format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', tgrelid::regclass, tgname), ';')
+        FROM pg_trigger WHERE tgfoid = 'lockring.check'::regproc AND tgenabled = 'A');
+BEGIN
     PERFORM lockring.add_triggers(written, prefix) FROM lockring.triggers WHERE name = 'lockring';
     PERFORM lockring.protect(child, prefix) FROM lockring.new_children;
+    EXECUTE coalesce(enable_always, '');
 END $$;
 
 DO $$ BEGIN
@@ -198,6 +216,7 @@ DO $$ BEGIN
             WHEN TAG IN ('CREATE SCHEMA', 'CREATE TABLE', 'ALTER TABLE',
                 'CREATE FOREIGN TABLE', 'ALTER FOREIGN TABLE')
             EXECUTE FUNCTION lockring.protect_new_children();
+        ALTER EVENT TRIGGER lockring ENABLE ALWAYS;
     END IF;
 EXCEPTION WHEN insufficient_privilege THEN
     RAISE WARNING 'this user cannot create the event trigger that protects new child tables'

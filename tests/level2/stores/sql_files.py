@@ -213,6 +213,45 @@ class WaysAroundPostgresql(Case):
         )
         self.assert_protected("INSERT INTO archive VALUES (1)", "TRUNCATE archive")
 
+    def test_table_takes_the_prefix_of_its_new_parent(self) -> None:
+        self.db.run(
+            "CREATE TABLE closed (day int) PARTITION BY LIST (day)",
+            "CREATE TABLE friday (day int)",
+            "CREATE TABLE notes (day int)",
+            "CREATE TABLE drafts (day int)",
+            protect("closed"),
+            protect("notes"),
+            "SELECT lockring.protect('friday', 'other/'), lockring.protect('drafts', 'other/')",
+            "ALTER TABLE closed ATTACH PARTITION friday DEFAULT",
+            "BEGIN; SAVEPOINT nested; ALTER TABLE drafts INHERIT notes; COMMIT",
+        )
+        writes = ["TRUNCATE friday", "INSERT INTO closed VALUES (1)", "DELETE FROM drafts"]
+        self.assert_protected(*writes)
+        for write in writes:
+            self.db.run("BEGIN", enter("other/1", 34))
+            with self.refused(NOT_ENTERED):
+                self.db.run(write)
+            self.db.run("ROLLBACK")
+
+        # A later change of the parent keeps a prefix that was chosen for the child.
+        self.db.run(
+            "SELECT lockring.protect('drafts', 'other/')", "ALTER TABLE notes ADD text text"
+        )
+        self.db.run("BEGIN", enter("other/1", 34), "DELETE FROM drafts", "ROLLBACK")
+
+    def test_replica_role_does_not_lose_protection(self) -> None:
+        self.db.run(
+            "CREATE TABLE copies (day int) PARTITION BY LIST (day)",
+            protect("copies"),
+            "ALTER TABLE copies ENABLE ALWAYS TRIGGER lockring",
+        )
+        install()
+        self.db.run("SET session_replication_role = replica")
+        self.db.run("CREATE TABLE any_copy PARTITION OF copies DEFAULT")
+        self.assert_protected("INSERT INTO copies VALUES (1)")
+        self.db.run("RESET session_replication_role")
+        self.assert_protected("TRUNCATE any_copy")
+
     def test_cached_plan_does_not_remember_enter(self) -> None:
         self.db.run(
             "CREATE TABLE weeks (week int) PARTITION BY LIST (week)",
