@@ -176,11 +176,6 @@ fn call_of(client: &Client, at: usize, entry: wire::BatchRequest) -> Result<Call
         .path
         .parse()
         .map_err(|_| invalid("path", &entry.path, "a path and query"))?;
-    if let Some(key) = &entry.idempotency_key
-        && key.bytes().any(|byte| byte.is_ascii_control())
-    {
-        return Err(invalid("idempotency_key", key, "visible ASCII"));
-    }
 
     let body = entry
         .body

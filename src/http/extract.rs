@@ -10,6 +10,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -154,6 +155,7 @@ impl<T: DeserializeOwned + Send + 'static> FromCall for Json<T> {
         let (body, _charge) = match &mut call.input {
             Input::Request { headers, body } => {
                 let (body, charge) = read(body, budget, call.client.api.timeouts.body).await?;
+                call.client.peer.has_unread_body.store(false, Relaxed);
                 if !body.is_empty() && !has_json_type(headers) {
                     return Err(ApiError::not_json());
                 }

@@ -31,7 +31,7 @@ use axum::Router;
 use bytes::Bytes;
 use hyper::Request;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockring_client::wire;
@@ -115,6 +115,7 @@ impl Server {
                 address,
                 certificate,
                 admitted,
+                has_unread_body: false.into(),
                 receives_backup: false.into(),
             })
         };
@@ -164,11 +165,20 @@ where
     let peer = Arc::clone(&socket.peer);
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&peer));
-        let budget = Arc::clone(&peer.admitted.budget);
+        let has_body = !request.body().is_end_stream();
+        peer.has_unread_body.store(has_body, Ordering::Relaxed);
+        let peer = Arc::clone(&peer);
         let response = router.clone().call(request);
         async move {
+            let budget = Arc::clone(&peer.admitted.budget);
             *budget.phase.lock() = Phase::Working;
-            let Ok(response) = budget.request(response).await;
+            let Ok(mut response) = budget.request(response).await;
+            // hyper closes the connection if an unread body has not arrived yet. Without this
+            // header, the client would learn that only when its next request fails.
+            if response.status().is_client_error() && peer.has_unread_body.load(Ordering::Relaxed) {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(CONNECTION, close);
+            }
             let is_stream = response
                 .headers()
                 .get(CONTENT_TYPE)

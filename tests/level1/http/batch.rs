@@ -169,14 +169,24 @@ async fn invalid_batches_are_rejected() {
             json!([{ "path": "/a", "method": "a b" }]),
             "requests[0].method",
         ),
-        (
-            json!([{ "path": "/a", "idempotency_key": "a\nb" }]),
-            "requests[0].idempotency_key",
-        ),
     ] {
         let body = json!({ "requests": requests }).to_string();
         let problem = node.post("/v1/batch", &body).await.problem(422, "invalid");
         assert_eq!(problem["field"], field);
     }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn invalid_key_fails_only_its_own_entry() {
+    let node = Node::alone().await;
+    let requests = ["a\tb", "a\nb", "é", ""].map(|infix| {
+        let key = format!("qwertzuiopasdfgh{infix}jkl");
+        json!({ "path": "/v1/locks/a/acquire", "idempotency_key": key })
+    });
+    let body = json!({ "requests": requests }).to_string();
+    let batch = node.post("/v1/batch", &body).await.success(200);
+    let statuses = [0, 1, 2, 3].map(|nth| &batch["responses"][nth]["status"]);
+    assert_eq!(statuses, [422, 422, 422, 200]);
     node.stop().await;
 }

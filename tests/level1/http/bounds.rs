@@ -86,6 +86,25 @@ async fn incomplete_body_is_malformed() {
 }
 
 #[tokio::test]
+async fn rejection_before_the_body_announces_the_end_of_the_connection() {
+    let node = Node::alone().await;
+    for (path, status) in [("/v1/locks/a/acquire?unknown=1", 422), ("/unknown", 404)] {
+        let head = format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\n");
+        let response = raw(node.at, head.as_bytes()).await;
+        assert_eq!(response.status, status);
+        assert_eq!(response.header("connection"), Some("close"), "{path}");
+    }
+
+    // After a body that has been read, the connection serves the next request.
+    let requests = "POST /v1/sessions HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\n{\
+                    GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+    let responses = raw(node.at, requests.as_bytes()).await;
+    assert_eq!(responses.status, 415);
+    assert!(responses.body.contains("HTTP/1.1 200"), "{responses:?}");
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn connection_is_reused_and_closed_when_idle() {
     ignore_pauses();
     let node = node_with_short_timeouts().await;
