@@ -151,7 +151,7 @@ impl Options {
             "cannot add to results that were measured with {leases} leases; use --leases {leases}"
         );
 
-        let systems = self.systems(&mut results)?;
+        let mut systems = self.systems(&mut results)?;
         let rounds = self.rounds.unwrap_or(if self.quick { 1 } else { 3 });
         // Write intermediate results elsewhere, so that an interrupted run leaves the published
         // results unchanged.
@@ -176,6 +176,8 @@ impl Options {
                 results.measurements.extend(measured);
                 report::write(&results, checkpoint_dir)?;
             }
+            // No system always goes first.
+            systems.rotate_left(1);
         }
 
         report::write(&results, &out)?;

@@ -87,8 +87,9 @@ pub(crate) fn page(results: &Results) -> String {
          neither.\n\n\
          The table shows the median of all rounds, with the range in parentheses. Acquiring \
          and releasing a lock counts as two operations. The last column shows the factor by \
-         which lockring outperforms the better of etcd and ZooKeeper. Redlock and a single \
-         Redis do not replicate their locks by consensus.\n\n\
+         which lockring outperforms the better of etcd and ZooKeeper, or etcd in the rows \
+         without a result for ZooKeeper. Redlock and a single Redis do not replicate their locks \
+         by consensus.\n\n\
          {main}\n\
          ## Interpreting the results\n\n\
          When 16 clients contend for one lock, etcd's grant rate is limited by its lock \
