@@ -142,13 +142,35 @@ BEGIN
         for_rows, written, prefix);
 END $$;
 
+-- The partitions and child tables of protected tables that lack the prefix of their parent.
+CREATE OR REPLACE VIEW lockring.new_children AS
+SELECT inhparent AS parent, inhrelid AS child, prefix
+FROM pg_inherits JOIN lockring.triggers AS inherited ON written = inhparent AND name = 'lockring'
+WHERE NOT EXISTS (SELECT FROM lockring.triggers AS own
+    WHERE own.written = inhrelid AND own.name = 'lockring' AND own.prefix = inherited.prefix);
+
 -- Protects a table, including its partitions and child tables. A transaction can then write to the
 -- table only after calling `enter` for a lock whose name starts with `prefix`.
 CREATE OR REPLACE FUNCTION lockring.protect(written regclass, prefix text) RETURNS void
 LANGUAGE plpgsql AS $$
+DECLARE
+    tables oid[] := ARRAY(
+        WITH RECURSIVE tree (id) AS (
+            SELECT written::oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id)
+        SELECT id FROM tree);
+    member oid;
+    conflict record;
 BEGIN
-    PERFORM lockring.add_triggers(written, prefix);
-    PERFORM lockring.protect(inhrelid, prefix) FROM pg_inherits WHERE inhparent = written;
+    PERFORM lockring.add_triggers(id, prefix) FROM unnest(tables) AS id;
+    -- With a prefix of its own, a child would be a way around the check of its parent.
+    FOREACH member IN ARRAY tables LOOP
+        SELECT * INTO conflict FROM lockring.new_children WHERE child = member;
+        IF FOUND THEN
+            RAISE EXCEPTION 'the table % cannot have the prefix %, because its parent % has %',
+                member::regclass, prefix, conflict.parent::regclass, conflict.prefix
+                USING HINT = 'Use one prefix for a table and all its partitions or children.';
+        END IF;
+    END LOOP;
 END $$;
 
 -- Reverts `protect`.
@@ -164,15 +186,6 @@ BEGIN
     END LOOP;
     PERFORM lockring.unprotect(inhrelid) FROM pg_inherits WHERE inhparent = written;
 END $$;
-
--- The partitions and child tables of protected tables that need their parent's prefix: those that
--- are unprotected, and those that the current transaction has attached with another prefix.
-CREATE OR REPLACE VIEW lockring.new_children AS
-SELECT inhparent AS parent, inhrelid AS child, prefix
-FROM pg_inherits JOIN lockring.triggers AS inherited ON written = inhparent AND name = 'lockring'
-WHERE NOT EXISTS (
-    SELECT FROM lockring.triggers AS own WHERE own.written = inhrelid AND own.name = 'lockring'
-        AND (own.prefix = inherited.prefix OR age(pg_inherits.xmin) > 0));
 
 -- Protects a table when it becomes a partition or child of a protected table. PostgreSQL itself
 -- copies no TRUNCATE trigger to a partition, and no trigger at all to a child table.
@@ -204,9 +217,14 @@ DECLARE
         SELECT string_agg(
             format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', tgrelid::regclass, tgname), ';')
         FROM pg_trigger WHERE tgfoid = 'lockring.check'::regproc AND tgenabled = 'A');
+    link record;
 BEGIN
     PERFORM lockring.add_triggers(written, prefix) FROM lockring.triggers WHERE name = 'lockring';
-    PERFORM lockring.protect(child, prefix) FROM lockring.new_children;
+    FOR link IN SELECT parent, child FROM lockring.new_children LOOP
+        -- Read the prefix again, because an earlier step can have changed it.
+        PERFORM lockring.protect(child, prefix) FROM lockring.new_children
+        WHERE parent = link.parent AND child = link.child;
+    END LOOP;
     EXECUTE coalesce(enable_always, '');
 END $$;
 

@@ -233,11 +233,18 @@ class WaysAroundPostgresql(Case):
                 self.db.run(write)
             self.db.run("ROLLBACK")
 
-        # A later change of the parent keeps a prefix that was chosen for the child.
+    def test_child_cannot_have_another_prefix_than_its_parent(self) -> None:
         self.db.run(
-            "SELECT lockring.protect('drafts', 'other/')", "ALTER TABLE notes ADD text text"
+            "CREATE TABLE letters (id int)",
+            "CREATE TABLE sent () INHERITS (letters)",
+            "CREATE TABLE parcels (id int)",
+            protect("letters"),
+            "SELECT lockring.protect('parcels', 'other/')",
         )
-        self.db.run("BEGIN", enter("other/1", 34), "DELETE FROM drafts", "ROLLBACK")
+        for change in ["SELECT lockring.protect('sent', 'x/')", "ALTER TABLE sent INHERIT parcels"]:
+            with self.assertRaisesRegex(Exception, "sent cannot have the prefix"):
+                self.db.run(change)
+        self.assert_protected("DELETE FROM sent")
 
     def test_replica_role_does_not_lose_protection(self) -> None:
         self.db.run(
