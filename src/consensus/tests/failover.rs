@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockring_core::{
-    AcquireAll, ClusterTime, Command, Mode, Op, Outcome, SessionId, TokenId, Want, Wants,
+    AcquireAll, Close, ClusterTime, Command, Mode, Op, Outcome, SessionId, TokenId, Want, Wants,
 };
 use tokio::sync::watch;
 use tokio::time::{advance, sleep};
 
-use super::cluster::{Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session};
+use super::cluster::{Cluster, TIMEOUT, acquire, eventually, granted, lock, open_session, send};
 use crate::clock;
 use crate::consensus::ProposeError;
 use crate::consensus::RaftSettings;
@@ -92,6 +92,35 @@ async fn commands_take_effect_once_when_the_leader_stops() {
     assert_eq!(leases, 300);
 
     cluster.agree().await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_that_is_retried_after_a_failover_does_not_suggest_a_lost_lease() {
+    let mut cluster = Cluster::three().await;
+    for round in 0..8 {
+        let survivor = cluster.follower().await;
+        let leader = cluster.leader().await;
+        let replica = cluster.nodes[&survivor].clone();
+        let session = open_session(&replica, 600_000).await;
+        granted(&replica, session, "a").await;
+
+        let closing =
+            tokio::spawn(async move { send(&replica, Op::Close(Close::done(session))).await });
+        // Stop the leader at different points between its append and its reply.
+        for _ in 0..4 * round {
+            tokio::task::yield_now().await;
+        }
+        cluster.stop(leader).await;
+
+        let reply = closing.await.unwrap();
+        let Outcome::Closed { released } = &reply.outcome else {
+            panic!("{reply:?}");
+        };
+        assert!(reply.replayed || released.len() == 1, "{reply:?}");
+        cluster.start(leader).await;
+        cluster.agree().await;
+    }
     cluster.stop_all().await;
 }
 
