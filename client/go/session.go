@@ -13,10 +13,6 @@ import (
 	"time"
 )
 
-// listedMax is the maximum number of leases that the cluster lists in its response to closing a
-// session.
-const listedMax = 100
-
 // sessionIDBytes is the length of a session ID in hexadecimal digits.
 const sessionIDBytes = 32
 
@@ -434,14 +430,13 @@ func (s *session) complete(fences map[string]uint64, period time.Duration) (resu
 // leases than the given number.
 func (s *session) delete(leases int, query string) error {
 	var ended struct {
-		Released []struct{}
-		Replayed bool
+		Released int `json:"released_total"`
 	}
 	err := s.sendRelease("DELETE", "/v1/sessions/"+s.id+query, nil, &ended)
 	switch {
 	case endedDuringRelease(err):
 		return nil
-	case err == nil && len(ended.Released) < min(leases, listedMax) && !ended.Replayed:
+	case err == nil && ended.Released < leases:
 		return errBroken
 	}
 	return err

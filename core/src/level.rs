@@ -25,6 +25,7 @@
 //! | 1 | `fence` in `Break` and `Revoke`; `reclaim` in `Acquire`; `ReleaseByOwner` |
 //! | 2 | `majority_clock` in `Entry`; `arrived` in `Acquire`; `Opening`; history rows in pieces |
 //! | 2 | Checkpoints; `any` in `Acquire` and `Abandon`; no periods on permits |
+//! | 2 | `total` in `Closed` |
 
 use crate::planted::{self, Plant};
 
@@ -41,6 +42,8 @@ pub const OPENING_ACQUIRE: u8 = 2;
 pub const CHECKPOINTS: u8 = 2;
 /// The level that adds [`crate::Acquire::any`], which replaces periods on permits.
 pub const ANY_OF: u8 = 2;
+/// The level that adds the number of leases to [`crate::Outcome::Closed`].
+pub const RELEASED_TOTAL: u8 = 2;
 
 /// The fields and variants that were appended to the types that nodes store or send: the level,
 /// the name of the type, and the name of the addition.
@@ -63,6 +66,7 @@ pub const ADDITIONS: &[(u8, &str, &str)] = &[
     (2, "Acquire", "arrived"),
     (2, "AcquireAll", "open"),
     (2, "Acquirer", "Opening"),
+    (2, "Closed", "total"),
     (2, "Delay", "lock_delay_until"),
     (2, "Entry", "majority_clock"),
     (2, "Grant", "choice"),

@@ -49,6 +49,9 @@ pub enum Outcome {
         /// The first [`crate::limits::LISTED_MAX`] leases that the session held, ordered by lock
         /// name. Empty in the reply to a retry.
         released: Vec<(LockName, Fence)>,
+        /// The number of leases that the session held, also in the reply to a retry. Zero below
+        /// [`crate::level::RELEASED_TOTAL`].
+        total: u32,
     },
     /// The lock was granted.
     Granted(Grant),

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use lockring_client::wire::{self, OpenSession, Owner, SessionId, SessionsQuery};
-use lockring_core::limits::LISTED_MAX;
 
 use super::r#break::warn_of_overlap;
 use super::exit::Exit;
@@ -204,18 +203,13 @@ impl Close {
             }
         };
 
-        if self.reason.is_some() && !self.options.json && !closed.released.is_empty() {
+        // A node that has not been upgraded yet sends only the list.
+        let released = closed.released.len().max(closed.released_total as usize);
+        if self.reason.is_some() && !self.options.json && released > 0 {
             warn_of_overlap();
         }
-        self.options.print(&closed, |closed| {
-            let released = closed.released.len();
-            // The response lists at most `LISTED_MAX` locks, so a full list may be truncated.
-            let or_more = if released == LISTED_MAX {
-                " or more"
-            } else {
-                ""
-            };
-            let text = format!("closed the session, released locks: {released}{or_more}");
+        self.options.print(&closed, |_| {
+            let text = format!("closed the session, released locks: {released}");
             print::line(text)
         })
     }

@@ -453,10 +453,12 @@ pub(super) async fn close_session(
         }
     };
 
-    let extract = outcome!(Outcome::Closed { released } => released);
+    let extract = outcome!(Outcome::Closed { released, total } => (released, total));
     let response = caller.commit(key, op, extract).await?;
-    Ok(Success::render(response, |released, replayed| {
+    Ok(Success::render(response, |(released, total), replayed| {
         wire::Closed {
+            // `total` is zero until the cluster has switched to the feature level that adds it.
+            released_total: total.max(u32::try_from(released.len()).unwrap_or(u32::MAX)),
             released: released
                 .into_iter()
                 .map(|(lock, fence)| wire::ClosedLease { lock, fence })

@@ -57,7 +57,7 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
         sent = self.clock()
         body = json.loads(request.content or "{}")
         if request.method == "DELETE":
-            return Response(200, {"released": [], "replayed": False}, sent)
+            return Response(200, {"released_total": 0}, sent)
         self.renewals.append(body["sessions"])
         rows = [{"session": session, **self.row()} for session in body["sessions"]]
         return Response(200, {"sessions": rows, "omitted": 0}, sent)

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockring_core::limits::LISTED_MAX;
 use lockring_core::{Fence, LockName, Mode, SessionId};
 use tokio::sync::oneshot;
 
@@ -214,11 +213,7 @@ impl Acquisition {
 
         drop(session.registration);
         let closed = session.session.close().await.map_err(as_loss)?;
-        // A lease that the response does not list had already ended, unless the list is incomplete.
-        let is_listed =
-            |lease: &GrantedLease| closed.released.iter().any(|it| it.fence == lease.fence);
-        let is_complete = !closed.replayed && closed.released.len() < LISTED_MAX;
-        if is_complete && !acquired.leases.iter().all(is_listed) {
+        if (closed.released_total as usize) < acquired.leases.len() {
             return Err(Error::Lost(LostCause::Broken { reason: None }));
         }
         Ok(())

@@ -228,10 +228,15 @@ impl Cluster {
                 Renewal::Until(_) => response(200, &self.renewal(rows[0], request.body())),
                 Renewal::Gone(cause) => gone(cause),
             },
-            Outcome::Closed { released } => {
+            Outcome::Closed { released, total } => {
                 let lease = |(lock, fence)| wire::ClosedLease { lock, fence };
                 let released = released.iter().cloned().map(lease).collect();
-                response(200, &wire::Closed { released, replayed })
+                let closed = wire::Closed {
+                    released,
+                    released_total: *total,
+                    replayed,
+                };
+                response(200, &closed)
             }
             Outcome::Granted(grant) => self.granted(grant, replayed),
             Outcome::Queued(queued) if request.wants_confirmation => self.queued(queued.session),

@@ -331,9 +331,12 @@ pub struct EndQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "openapi"), non_exhaustive)]
 pub struct Closed {
-    /// The first 100 leases that ended with the session, ordered by lock name. Empty if `replayed`
-    /// is `true`.
+    /// The first 100 leases that ended with the session, ordered by lock name. Empty if the client
+    /// or a node had to retry the request.
     pub released: Vec<ClosedLease>,
+    /// Number of leases that ended with the session, also after a retry.
+    #[serde(default)]
+    pub released_total: u32,
     /// Whether this response repeats the result of an earlier request with the same
     /// `Idempotency-Key`.
     #[serde(default)]

@@ -26,8 +26,6 @@ const DRIFT = 0.01;
 const CLOSE_MS_MIN = 1_000;
 /** How long the client keeps trying to close a session in the background during an outage. */
 const CLOSE_MS_MAX = 3_600_000;
-/** The maximum number of leases that the response to closing a session lists. */
-const LISTED_MAX = 100;
 
 /** The components that all sessions of a client share. */
 export interface Context {
@@ -46,9 +44,7 @@ export interface OpenResponse {
 }
 
 interface CloseResponse {
-  released: unknown[];
-  /** Whether an earlier attempt had already closed the session. If so, `released` is empty. */
-  replayed: boolean;
+  released_total: number;
 }
 
 export class Session implements Renewable {
@@ -410,7 +406,7 @@ export class Session implements Renewable {
     const call = { method: "DELETE", path: `/v1/sessions/${this.id}${query}` } as const;
     try {
       const { body } = await this.#sendRelease<CloseResponse>(call);
-      if (body.replayed || body.released.length >= Math.min(this.leases, LISTED_MAX)) return;
+      if (body.released_total >= this.leases) return;
     } catch (error) {
       if (error instanceof UnavailableError) {
         // An outage can postpone the session's expiry, so the session may outlive its local

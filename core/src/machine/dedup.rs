@@ -184,7 +184,7 @@ impl Machine {
 ///
 /// The list of holders in a rejection is omitted. In a grant of multiple locks, the lock names are
 /// omitted and the fencing tokens are delta-encoded. [`Machine::expand_outcome`] restores these
-/// fields. The list of leases that a closed session released is discarded permanently.
+/// fields. Of the leases that a closed session released, only the number remains.
 fn compact_outcome(outcome: &Outcome) -> Option<Outcome> {
     Some(match outcome {
         Outcome::GrantedAll(all) => {
@@ -206,8 +206,9 @@ fn compact_outcome(outcome: &Outcome) -> Option<Outcome> {
             }
             Outcome::GrantedAll(GrantedAll { leases, ..*all })
         }
-        Outcome::Closed { .. } => Outcome::Closed {
+        Outcome::Closed { total, .. } => Outcome::Closed {
             released: Vec::new(),
+            total: *total,
         },
         Outcome::Refused(Refusal::Held { lock, queue, .. }) => Outcome::Refused(Refusal::Held {
             lock: lock.clone(),

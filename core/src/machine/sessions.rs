@@ -69,8 +69,13 @@ impl Machine {
                 (lock.clone(), lease.fence)
             })
             .collect();
+        let total = if self.level >= level::RELEASED_TOTAL {
+            self.leases_total(id)
+        } else {
+            0
+        };
         self.end_session(id, cause, reason);
-        Outcome::Closed { released }
+        Outcome::Closed { released, total }
     }
 
     /// Handles the deadline of a session. A live session expires. For a session that has already

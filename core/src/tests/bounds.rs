@@ -68,7 +68,7 @@ fn closing_a_large_session_is_spread_over_several_entries() {
     machine.apply(1, &entry(0, [acquire(other, &last, 5_000)]));
 
     let reply = apply_one(&mut machine, 1, 1, Op::Close(Close::done(large)));
-    let Outcome::Closed { released } = reply.outcome else {
+    let Outcome::Closed { released, .. } = reply.outcome else {
         panic!("the session was alive");
     };
     assert_eq!(released.len(), limits::LISTED_MAX);

@@ -74,12 +74,6 @@ impl Replica {
                 Ok(reply) if in_doubt && is_stale(&reply) => {
                     return Err(ProposeError::Indeterminate);
                 }
-                // The idempotency window does not retain the leases of a closed session. Unless the
-                // reply is marked as a replay, the client concludes that it had lost them.
-                Ok(mut reply) if in_doubt && lists_no_closed_lease(&reply) => {
-                    reply.replayed = true;
-                    return Ok(reply);
-                }
                 Ok(reply) => return Ok(reply),
                 Err(CommitError::NoEffect) => {}
                 Err(CommitError::Unknown) => in_doubt = true,
@@ -247,8 +241,4 @@ impl ReplicaInner {
 /// Whether the state machine has rejected the request as too old for the idempotency window.
 fn is_stale(reply: &Reply) -> bool {
     matches!(reply.outcome, Outcome::Refused(Refusal::StaleRequest))
-}
-
-fn lists_no_closed_lease(reply: &Reply) -> bool {
-    matches!(&reply.outcome, Outcome::Closed { released } if released.is_empty())
 }

@@ -114,10 +114,8 @@ async fn close_that_is_retried_after_a_failover_does_not_suggest_a_lost_lease() 
         cluster.stop(leader).await;
 
         let reply = closing.await.unwrap();
-        let Outcome::Closed { released } = &reply.outcome else {
-            panic!("{reply:?}");
-        };
-        assert!(reply.replayed || released.len() == 1, "{reply:?}");
+        let is_exact = matches!(reply.outcome, Outcome::Closed { total: 1, .. });
+        assert!(is_exact, "{reply:?}");
         cluster.start(leader).await;
         cluster.agree().await;
     }

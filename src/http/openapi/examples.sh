@@ -128,7 +128,7 @@ curl -X DELETE http://127.0.0.1:7420/v1/sessions/$SESSION
 #>     {"lock": "account/2", "fence": 8172372361219},
 #>     {"lock": "report-1", "fence": 8172372361220}
 #>   ],
-#>   "replayed": false
+#>   "released_total": 3, "replayed": false
 #> }
 
 ### get_lock

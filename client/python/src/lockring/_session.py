@@ -22,8 +22,6 @@ _DRIFT = 0.01
 # How long the client tries to close a session, in seconds. This can be longer than the TTL, because
 # the cluster does not count the duration of an outage toward the TTL.
 _CLOSE_TIMEOUT = 3600.0
-# The maximum number of leases that the cluster lists in its response to closing a session.
-_LISTED_MAX = 100
 _MS_PER_SECOND = 1000
 
 
@@ -243,8 +241,8 @@ class Session:
             response = await self._sessions.cluster.call(
                 "DELETE", path, once=True, timeout=_CLOSE_TIMEOUT
             )
-            body = response.body
-            return body["replayed"] or len(body["released"]) >= min(len(self.fences), _LISTED_MAX)
+            released: int = response.body["released_total"]
+            return released >= len(self.fences)
         except Refused as refused:
             if refused.code != "session_gone":
                 raise

@@ -226,7 +226,7 @@ impl Naive {
                 *holders = self.holders(lock);
                 return outcome;
             }
-            Outcome::Closed { released } => {
+            Outcome::Closed { released, .. } => {
                 released.clear();
                 return outcome;
             }
@@ -287,7 +287,8 @@ impl Naive {
                     crate::CloseCause::GaveUp => SessionEndCause::GaveUp,
                 };
                 self.end(*session, cause, None);
-                Outcome::Closed { released }
+                let total = u32::try_from(released.len()).unwrap();
+                Outcome::Closed { released, total }
             }
             Op::Acquire(_) => self.acquire_one(op),
             Op::AcquireAll(AcquireAll {

@@ -301,6 +301,7 @@ impl Naive {
         }
         let released = self.held_by(id);
         self.end(id, SessionEndCause::EndedByOperator, Some(reason));
-        Outcome::Closed { released }
+        let total = u32::try_from(released.len()).unwrap();
+        Outcome::Closed { released, total }
     }
 }

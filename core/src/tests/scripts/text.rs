@@ -80,7 +80,10 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             });
             format!("renewed {}", rows.collect::<Vec<_>>().join(", "))
         }
-        Outcome::Closed { released } => {
+        Outcome::Closed { released, total } if released.is_empty() && *total > 0 => {
+            format!("closed total={total}")
+        }
+        Outcome::Closed { released, .. } => {
             let rows = released
                 .iter()
                 .map(|(lock, fence)| format!(" {lock}={fence}"));

@@ -23,9 +23,6 @@ final class Sessions {
    */
   static final long TICK = MILLISECONDS.toNanos(50);
 
-  /** The maximum number of leases that the response to closing a session lists. */
-  private static final int LISTED_MAX = 100;
-
   private final Cluster cluster;
   private final String owner;
   private final Renewer renewer;
@@ -232,13 +229,10 @@ final class Sessions {
 
   /** Releases all locks by closing the session. Completes with false if a lease had ended. */
   private CompletableFuture<Boolean> releaseAll(Session session) {
-    int expected = Math.min(session.fences().size(), LISTED_MAX);
+    int expected = session.fences().size();
     return delete(session)
         .thenApply(Response::body)
-        .thenApply(
-            body ->
-                body.get("replayed").getAsBoolean()
-                    || body.getAsJsonArray("released").size() >= expected);
+        .thenApply(body -> body.get("released_total").getAsInt() >= expected);
   }
 
   /**
