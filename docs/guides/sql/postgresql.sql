@@ -171,6 +171,9 @@ BEGIN
                 USING HINT = 'Use one prefix for a table and all its partitions or children.';
         END IF;
     END LOOP;
+    -- Another transaction can have added children while this one waited for the table locks.
+    PERFORM lockring.protect(child, protect.prefix) FROM lockring.new_children
+    WHERE parent = ANY(tables) AND child <> ALL(tables);
 END $$;
 
 -- Reverts `protect`.

@@ -2,6 +2,7 @@
 
 import re
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 from database import (
@@ -280,6 +281,19 @@ class WaysAroundPostgresql(Case):
         self.db.run("INSERT INTO hours SELECT generate_series(1, 1000)")
         calls = "SELECT calls FROM pg_stat_xact_user_functions WHERE funcname = 'has_entered'"
         self.assertLess(self.db.run(calls), 10)
+
+    def test_child_that_is_created_during_protect_is_protected(self) -> None:
+        for name, parent, child in [
+            ("racks", "PARTITION BY LIST (id)", "PARTITION OF racks DEFAULT"),
+            ("trays", "", "() INHERITS (trays)"),
+        ]:
+            creator, protector = self.connect(), self.connect()
+            self.db.run(f"CREATE TABLE {name} (id int) {parent}")
+            creator.run("BEGIN", f"CREATE TABLE new_{name} {child}")
+            protected = self.start_blocked(partial(protector.run, protect(name)))
+            creator.run("COMMIT")
+            protected.result()
+            self.assert_protected(f"INSERT INTO new_{name} VALUES (1)", f"TRUNCATE new_{name}")
 
     def test_unprotect_covers_partitions(self) -> None:
         self.db.run(
