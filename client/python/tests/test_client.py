@@ -131,6 +131,11 @@ class ClientTest(unittest.TestCase):
             self.assertTrue(lock.lost.wait(30))
             self.assertFalse(lock.is_valid())
 
+    def test_release_reports_that_the_holder_was_declared_dead(self) -> None:
+        lock = self.client.lock("declared-dead", ttl=LONG).acquire()
+        call("DELETE", f"/v1/sessions/{lock._acquisition._session.id}?died=true")
+        self.assertRaises(LockLost, lock.release)
+
     def test_revoked_lock_is_lost_before_the_next_holder_gets_it(self) -> None:
         lock = self.client.lock("revoked", ttl=3).acquire()
         revoke = {"reason": "maintenance", "deadline_ms": 0}

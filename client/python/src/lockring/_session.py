@@ -247,8 +247,8 @@ class Session:
             if refused.code != "session_gone":
                 raise
             # These causes do not indicate a loss: an earlier attempt closed the session, or it
-            # ended after the client had stopped using and renewing it.
-            return refused.problem.get("cause") in ("closed", "died", "expired", "gave_up")
+            # expired after the client had stopped using and renewing it.
+            return refused.problem.get("cause") in ("closed", "expired")
         finally:
             self._sessions.forget(self)
 
