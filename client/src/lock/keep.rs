@@ -213,7 +213,16 @@ impl Acquisition {
 
         drop(session.registration);
         let closed = session.session.close().await.map_err(as_loss)?;
-        if (closed.released_total as usize) < acquired.leases.len() {
+        // The application can have added leases to the session, so prefer the list to the number.
+        let is_listed =
+            |lease: &GrantedLease| closed.released.iter().any(|it| it.fence == lease.fence);
+        let total = closed.released_total as usize;
+        let has_ended = if closed.released.len() < total {
+            total < acquired.leases.len()
+        } else {
+            !acquired.leases.iter().all(is_listed)
+        };
+        if has_ended {
             return Err(Error::Lost(LostCause::Broken { reason: None }));
         }
         Ok(())

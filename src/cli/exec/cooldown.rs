@@ -10,8 +10,8 @@ use lockring_core::limits::{LOCK_DELAY_MS_MAX, ONCE_PER_MS_MAX};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{CLOSE_TIMEOUT, RunResult, abandon};
-use crate::cli::{duration, print};
+use super::{CLOSE_TIMEOUT, RunResult, abandon, report_failed_release};
+use crate::cli::duration;
 
 /// Returns as much of a cooldown as a lock delay can cover.
 pub(super) fn as_lock_delay(cooldown: Duration) -> Duration {
@@ -44,14 +44,14 @@ impl LeaseAge {
     }
 }
 
-/// Releases the lock, and delays it for `cooldown` from now.
+/// Releases the lock, and delays it for `cooldown` from now. Returns the final result of the run.
 pub(super) async fn release(
     client: &Client,
     guard: LockGuard,
     age: LeaseAge,
     cooldown: Duration,
-    result: RunResult,
-) {
+    mut result: RunResult,
+) -> RunResult {
     let release = async {
         let period = age.now().await + cooldown;
 
@@ -69,12 +69,7 @@ pub(super) async fn release(
         RunResult::LeaseLost => matches!(timeout(CLOSE_TIMEOUT, release).await, Ok(Ok(_))),
         _ => release
             .await
-            .inspect_err(|error| {
-                let name = guard.name();
-                print::message(format_args!(
-                    "lockring: cannot release lock {name}: {error}"
-                ));
-            })
+            .inspect_err(|error| result = report_failed_release(guard.name(), error, result))
             .is_ok(),
     };
 
@@ -84,4 +79,5 @@ pub(super) async fn release(
     } else {
         abandon(client, guard, RunResult::LeaseLost).await;
     }
+    result
 }

@@ -68,8 +68,10 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use lockring_client::wire::{DelayCause, ErrorCode};
-use lockring_client::{BootTime, Client, LockGuard, LockRequest, LostCause, Mode, Revocation};
+use lockring_client::wire::{DelayCause, ErrorCode, SessionEndCause};
+use lockring_client::{
+    BootTime, Client, Error, LockGuard, LockRequest, LostCause, Mode, Revocation,
+};
 use lockring_core::limits::{LOCK_DELAY_MS_MAX, ONCE_PER_MS_MAX};
 use rustix::process::Signal;
 use tokio::task::yield_now;
@@ -204,7 +206,7 @@ Exit codes:
   120  invalid arguments
   121  the lock is held or delayed, or --wait timed out (see --conflict-exit-code)
   122  another error, such as an unavailable cluster; the command was not started
-  123  the lock was lost or revoked, or --max-hold was reached; the command was terminated
+  123  the lock was lost or revoked, or --max-hold was reached, while the command was running
   124  the internal process that supervises the command was killed, and the command with it
   126  the command cannot be executed
   127  the command was not found")]
@@ -325,7 +327,7 @@ enum RunResult {
     /// interrupted the grace period of its descendants, or the signal arrived before the command
     /// was started.
     Interrupted(Signal),
-    /// The command was terminated because the lease was lost or revoked.
+    /// The lease was lost or revoked while the command was running.
     LeaseLost,
     /// The command was killed because the supervisor was killed.
     SupervisorKilled,
@@ -401,8 +403,7 @@ impl Exec {
             if !self.may_release(result) {
                 cooldown = cooldown.max(self.lock_delay);
             }
-            cooldown::release(&client, guard, age, cooldown, result).await;
-            return Ok(result);
+            return Ok(cooldown::release(&client, guard, age, cooldown, result).await);
         }
 
         // Most programs exit with code 0 after a graceful shutdown, whether or not their work is
@@ -419,12 +420,19 @@ impl Exec {
             ));
             result = RunResult::Exited(signals::exit_code(signal));
         }
-        match result {
-            RunResult::Exited(0) => release(guard, self.once_per.map(with_tolerance)).await,
-            _ if self.may_release(result) => release(guard, None).await,
-            _ => abandon(&client, guard, result).await,
+        if !self.may_release(result) {
+            abandon(&client, guard, result).await;
+            return Ok(result);
         }
-        Ok(result)
+        let name = guard.name().to_owned();
+        let released = match (result, self.once_per) {
+            (RunResult::Exited(0), Some(period)) => guard.complete(with_tolerance(period)).await,
+            _ => guard.release().await,
+        };
+        Ok(released.map_or_else(
+            |error| report_failed_release(&name, &error, result),
+            |()| result,
+        ))
     }
 
     /// Rejects a period that the cluster would reject only after the command has run.
@@ -484,7 +492,7 @@ impl Exec {
         }
     }
 
-    async fn acquire(&self, client: &Client) -> Result<LockGuard, lockring_client::Error> {
+    async fn acquire(&self, client: &Client) -> Result<LockGuard, Error> {
         if let Some(name) = self.periodic_lock() {
             return self.acquire_by_polling(client, name).await;
         }
@@ -524,7 +532,7 @@ impl Exec {
     }
 
     /// Returns the exit code and message for a lock that is held or delayed.
-    fn conflict(&self, error: &lockring_client::Error) -> Exit {
+    fn conflict(&self, error: &Error) -> Exit {
         let mut exit = Exit {
             code: self.conflict_exit_code,
             message: format!("{error}{}", holder_value(error)),
@@ -549,11 +557,7 @@ impl Exec {
     /// This method polls instead of joining the lock's queue. If another client ran the job
     /// successfully in the meantime, a queued request would keep waiting until the next run is due,
     /// and would never learn that the job has already run.
-    async fn acquire_by_polling(
-        &self,
-        client: &Client,
-        name: &str,
-    ) -> Result<LockGuard, lockring_client::Error> {
+    async fn acquire_by_polling(&self, client: &Client, name: &str) -> Result<LockGuard, Error> {
         let deadline = Instant::now() + self.wait;
         let mut report = WaitReport::new(name);
         loop {
@@ -729,23 +733,30 @@ fn report_step(step: ShutdownStep, guard: &LockGuard) {
     }
 }
 
-/// Releases the lock. If `period` is set, the lock remains delayed until the next run is due.
-/// If the release fails, the lease expires after its TTL.
-async fn release(guard: LockGuard, period: Option<Duration>) {
-    let name = guard.name().to_owned();
-    let released = match period {
-        Some(period) => guard.complete(period).await,
-        None => guard.release().await,
+/// Prints why a release has failed, and returns the final result of the run. The run has not
+/// succeeded if the lease was taken away before the command ended.
+fn report_failed_release(name: &str, error: &Error, result: RunResult) -> RunResult {
+    print::message(format_args!(
+        "lockring: cannot release lock {name}: {error}"
+    ));
+    // The session was valid when the command ended. It can have expired since then, or an earlier
+    // attempt can have closed it.
+    let is_loss = |cause| !matches!(cause, SessionEndCause::Expired | SessionEndCause::Closed);
+    let was_taken_away = match error {
+        Error::Lost(LostCause::Broken { .. }) => true,
+        Error::Lost(LostCause::Gone { cause, .. }) => is_loss(*cause),
+        _ => error.problem().is_some_and(|problem| {
+            problem.code == ErrorCode::FenceStale || problem.cause.is_some_and(is_loss)
+        }),
     };
-    if let Err(error) = released {
-        print::message(format_args!(
-            "lockring: cannot release lock {name}: {error}"
-        ));
+    match result {
+        RunResult::Exited(0) if was_taken_away => RunResult::LeaseLost,
+        _ => result,
     }
 }
 
 /// Returns whether the lock is delayed because its job has already succeeded in the current period.
-fn has_run(error: &lockring_client::Error) -> bool {
+fn has_run(error: &Error) -> bool {
     error.problem().and_then(|problem| problem.delay_cause) == Some(DelayCause::OncePer)
 }
 
@@ -764,9 +775,9 @@ async fn abandon(client: &Client, guard: LockGuard, result: RunResult) {
 }
 
 /// Returns the exit code and message for a failed call to the cluster.
-async fn exit_for_error(error: &lockring_client::Error, endpoints: &Endpoints) -> Exit {
+async fn exit_for_error(error: &Error, endpoints: &Endpoints) -> Exit {
     let code = match (error, error.code()) {
-        (lockring_client::Error::Invalid { .. }, _) | (_, Some(ErrorCode::Invalid)) => USAGE,
+        (Error::Invalid { .. }, _) | (_, Some(ErrorCode::Invalid)) => USAGE,
         _ => FAILED,
     };
     let message = match hint(error, endpoints).await {

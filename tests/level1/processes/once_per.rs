@@ -1,10 +1,12 @@
 //! `lockring exec --once-per`: a job runs once per period, on whichever host starts it first.
 
 use std::fs;
+use std::net::TcpListener;
 use std::process::Output;
 use std::time::Duration;
 
 use jepsen_lite::Cluster;
+use jepsen_lite::link::Proxy;
 
 use super::commands::run;
 use crate::support::calls::Caller;
@@ -145,6 +147,37 @@ async fn lock_of_a_periodic_job_is_free_within_a_minute_after_a_break() {
     let lock = Caller::of(&cluster).lock("job").await;
     let delayed_ms = lock["delayed_for_ms"].as_u64().unwrap();
     assert!(delayed_ms <= 60_000, "{lock}");
+}
+
+/// Regression test: `exec` exited with code 0 if only the release showed that the lock was lost.
+#[tokio::test]
+async fn run_fails_if_its_release_reveals_a_loss() {
+    let cluster = one_node().await;
+    let lockring = env!("CARGO_BIN_EXE_lockring");
+    let direct = &cluster.endpoints()[0];
+    // With this latency, the command ends before `exec` receives the event about the break.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = direct.trim_start_matches("http://").parse().unwrap();
+    let link = Proxy::open(listener, node, Duration::from_millis(300)).unwrap();
+    let distant = link.address().to_string();
+    let acquire = format!("; {lockring} acquire other --session $LOCKRING_SESSION");
+    for (options, then) in [
+        ("plain", ""),
+        ("periodic --once-per 1h", ""),
+        ("--any one,two --once-per 1h", ""),
+        ("with-another-lease", &acquire),
+    ] {
+        let script = format!("{lockring} break $LOCKRING_LOCK --reason test {then}");
+        let output = tokio::process::Command::from(lockring_command())
+            .args(["exec", "--ttl", "10m", "--endpoints", &distant])
+            .args(options.split(' '))
+            .args(["--", "env", &format!("LOCKRING_ENDPOINTS={direct}")])
+            .args(["sh", "-ec", &script])
+            .output()
+            .await
+            .unwrap();
+        assert_eq!(output.status.code(), Some(123), "{options}: {output:?}");
+    }
 }
 
 /// Regression test: the retry reported that it was too early to run the job again, and exited with
