@@ -35,7 +35,7 @@
 //! Enum variants with named fields grow like structs, and an enum can gain variants at its end.
 //! Tuples, and variants without named fields, cannot grow.
 //!
-//! A new field must be an `Option`, a `bool` or a collection, so that zero means "unused".
+//! In a new field, zero must mean "unused", as in an `Option`, a `bool` or a collection.
 //! `#[serde(default)]` has no effect, and a field that `skip_serializing_if` skips is written as
 //! zero. [`crate::level`] describes when a node may start to use a new field.
 //!
