@@ -104,8 +104,7 @@ impl LockGuard {
         self.held.leases[0].index
     }
 
-    /// Returns the ID of the session that holds the lock. A later acquisition may reuse the
-    /// session.
+    /// Returns the ID of the session that holds the lock.
     #[doc(hidden)]
     #[must_use]
     pub const fn session(&self) -> SessionId {

@@ -214,6 +214,7 @@ impl Acquisition {
         drop(session.registration);
         let closed = session.session.close().await.map_err(as_loss)?;
         // The application can have added leases to the session, so prefer the list to the number.
+        // After a retry, only the number is known.
         let is_listed =
             |lease: &GrantedLease| closed.released.iter().any(|it| it.fence == lease.fence);
         let total = closed.released_total as usize;

@@ -10,7 +10,8 @@ use lockring_core::limits::{LOCK_DELAY_MS_MAX, ONCE_PER_MS_MAX};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{CLOSE_TIMEOUT, RunResult, abandon, report_failed_release};
+use super::ended::EndedRun;
+use super::{CLOSE_TIMEOUT, RunResult, abandon};
 use crate::cli::duration;
 
 /// Returns as much of a cooldown as a lock delay can cover.
@@ -52,6 +53,7 @@ pub(super) async fn release(
     cooldown: Duration,
     mut result: RunResult,
 ) -> RunResult {
+    let run = EndedRun::new(&guard, result);
     let release = async {
         let period = age.now().await + cooldown;
 
@@ -69,7 +71,7 @@ pub(super) async fn release(
         RunResult::LeaseLost => matches!(timeout(CLOSE_TIMEOUT, release).await, Ok(Ok(_))),
         _ => release
             .await
-            .inspect_err(|error| result = report_failed_release(guard.name(), error, result))
+            .inspect_err(|error| result = run.report_failed_release(error))
             .is_ok(),
     };
 

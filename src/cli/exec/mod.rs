@@ -57,6 +57,7 @@ mod channel;
 mod child;
 mod cooldown;
 mod descendants;
+mod ended;
 mod margins;
 mod signals;
 mod supervised;
@@ -68,7 +69,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use lockring_client::wire::{DelayCause, ErrorCode, SessionEndCause};
+use lockring_client::wire::{DelayCause, ErrorCode};
 use lockring_client::{
     BootTime, Client, Error, LockGuard, LockRequest, LostCause, Mode, Revocation,
 };
@@ -87,6 +88,7 @@ use super::{duration, print};
 use channel::FromSupervisor;
 pub(super) use child::ExecChild;
 use cooldown::LeaseAge;
+use ended::EndedRun;
 use margins::{Margins, ShutdownStep};
 use signals::{STOP_REQUESTS, Signals};
 use supervised::SupervisedCommand;
@@ -206,7 +208,7 @@ Exit codes:
   120  invalid arguments
   121  the lock is held or delayed, or --wait timed out (see --conflict-exit-code)
   122  another error, such as an unavailable cluster; the command was not started
-  123  the lock was lost or revoked, or --max-hold was reached, while the command was running
+  123  the lock was lost or revoked, or --max-hold was reached, before exec could release it
   124  the internal process that supervises the command was killed, and the command with it
   126  the command cannot be executed
   127  the command was not found")]
@@ -327,7 +329,7 @@ enum RunResult {
     /// interrupted the grace period of its descendants, or the signal arrived before the command
     /// was started.
     Interrupted(Signal),
-    /// The lease was lost or revoked while the command was running.
+    /// The lease was lost or revoked before its release.
     LeaseLost,
     /// The command was killed because the supervisor was killed.
     SupervisorKilled,
@@ -424,15 +426,12 @@ impl Exec {
             abandon(&client, guard, result).await;
             return Ok(result);
         }
-        let name = guard.name().to_owned();
+        let run = EndedRun::new(&guard, result);
         let released = match (result, self.once_per) {
             (RunResult::Exited(0), Some(period)) => guard.complete(with_tolerance(period)).await,
             _ => guard.release().await,
         };
-        Ok(released.map_or_else(
-            |error| report_failed_release(&name, &error, result),
-            |()| result,
-        ))
+        Ok(released.map_or_else(|error| run.report_failed_release(&error), |()| result))
     }
 
     /// Rejects a period that the cluster would reject only after the command has run.
@@ -730,28 +729,6 @@ fn report_step(step: ShutdownStep, guard: &LockGuard) {
         ShutdownStep::Kill => print::message(format_args!(
             "lockring: lost lock {name}, killing the command"
         )),
-    }
-}
-
-/// Prints why a release has failed, and returns the final result of the run. The run has not
-/// succeeded if the lease was taken away before the command ended.
-fn report_failed_release(name: &str, error: &Error, result: RunResult) -> RunResult {
-    print::message(format_args!(
-        "lockring: cannot release lock {name}: {error}"
-    ));
-    // The session was valid when the command ended. It can have expired since then, or an earlier
-    // attempt can have closed it.
-    let is_loss = |cause| !matches!(cause, SessionEndCause::Expired | SessionEndCause::Closed);
-    let was_taken_away = match error {
-        Error::Lost(LostCause::Broken { .. }) => true,
-        Error::Lost(LostCause::Gone { cause, .. }) => is_loss(*cause),
-        _ => error.problem().is_some_and(|problem| {
-            problem.code == ErrorCode::FenceStale || problem.cause.is_some_and(is_loss)
-        }),
-    };
-    match result {
-        RunResult::Exited(0) if was_taken_away => RunResult::LeaseLost,
-        _ => result,
     }
 }
 

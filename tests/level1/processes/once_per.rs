@@ -5,12 +5,14 @@ use std::net::TcpListener;
 use std::process::Output;
 use std::time::Duration;
 
-use jepsen_lite::Cluster;
-use jepsen_lite::link::Proxy;
+use jepsen_lite::link::{Flow, Proxy};
+use jepsen_lite::{Cluster, wait_for};
 
 use super::commands::run;
 use crate::support::calls::Caller;
 use crate::support::{lockring_command, one_node, three_nodes};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn exec(cluster: &Cluster, arguments: &[&str], script: &str) -> Output {
     lockring_command()
@@ -19,6 +21,12 @@ fn exec(cluster: &Cluster, arguments: &[&str], script: &str) -> Output {
         .args(["--", "sh", "-c", script])
         .output()
         .unwrap()
+}
+
+fn link_to(cluster: &Cluster, latency: Duration) -> Proxy {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = cluster.endpoints()[0].replace("http://", "");
+    Proxy::open(listener, node.parse().unwrap(), latency).unwrap()
 }
 
 #[tokio::test]
@@ -156,9 +164,7 @@ async fn run_fails_if_its_release_reveals_a_loss() {
     let lockring = env!("CARGO_BIN_EXE_lockring");
     let direct = &cluster.endpoints()[0];
     // With this latency, the command ends before `exec` receives the event about the break.
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let node = direct.trim_start_matches("http://").parse().unwrap();
-    let link = Proxy::open(listener, node, Duration::from_millis(300)).unwrap();
+    let link = link_to(&cluster, Duration::from_millis(300));
     let distant = link.address().to_string();
     let acquire = format!("; {lockring} acquire other --session $LOCKRING_SESSION");
     for (options, then) in [
@@ -178,6 +184,33 @@ async fn run_fails_if_its_release_reveals_a_loss() {
             .unwrap();
         assert_eq!(output.status.code(), Some(123), "{options}: {output:?}");
     }
+}
+
+#[tokio::test]
+async fn run_succeeds_if_only_its_release_is_later_than_the_maximum_hold_time() {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    let link = link_to(&cluster, Duration::ZERO);
+    let [started, may_end] = ["started", "may-end"].map(|name| cluster.dir().join(name));
+    let script = r#"touch "$0"; until [ -e "$1" ]; do sleep 0.05; done"#;
+    let mut exec = tokio::process::Command::from(lockring_command())
+        .args(["exec", "job", "--ttl", "10m", "--max-hold", "8s"])
+        .args(["--endpoints", &link.address().to_string()])
+        .args(["--", "sh", "-c", script])
+        .args([&started, &may_end])
+        .spawn()
+        .unwrap();
+    let has_started = async || started.exists().then_some(());
+    wait_for("the command", TIMEOUT, has_started).await.unwrap();
+
+    link.change(|link| link.upstream = Flow::Stalled);
+    fs::write(may_end, "").unwrap();
+    let has_ended = async || caller.held_fence("job").await.is_none().then_some(());
+    wait_for("the lease to end", TIMEOUT, has_ended)
+        .await
+        .unwrap();
+    link.change(|link| link.upstream = Flow::Normal);
+    assert_eq!(exec.wait().await.unwrap().code(), Some(0));
 }
 
 /// Regression test: the retry reported that it was too early to run the job again, and exited with
