@@ -13,16 +13,18 @@ pub(super) struct EndedRun {
     lock: String,
     result: RunResult,
     /// From this time on, the lease can end by itself: by its TTL, its maximum hold time or a
-    /// revocation. A release that finds it ended then says nothing about the run.
-    valid_until: Instant,
+    /// revocation. A release that finds it ended then says nothing about the run. `None` if the
+    /// lease is lost already.
+    valid_until: Option<Instant>,
 }
 
 impl EndedRun {
     pub(super) fn new(guard: &LockGuard, result: RunResult) -> Self {
+        let remaining = guard.remaining();
         Self {
             lock: guard.name().to_owned(),
             result,
-            valid_until: Instant::now() + guard.remaining(),
+            valid_until: (!remaining.is_zero()).then(|| Instant::now() + remaining),
         }
     }
 
@@ -33,22 +35,26 @@ impl EndedRun {
         print::message(format_args!(
             "lockring: cannot release lock {lock}: {error}"
         ));
-        let was_taken_away = is_loss(error) && Instant::now() < self.valid_until;
         match self.result {
-            RunResult::Exited(0) if was_taken_away => RunResult::LeaseLost,
+            RunResult::Exited(0) if self.was_taken_away(error) => RunResult::LeaseLost,
             result => result,
         }
     }
-}
 
-/// A closed session is no loss, because an earlier attempt of the release can have closed it.
-fn is_loss(error: &Error) -> bool {
-    match error {
-        Error::Lost(LostCause::Gone { cause, .. }) => *cause != SessionEndCause::Closed,
-        Error::Lost(_) => true,
-        _ => error.problem().is_some_and(|problem| {
-            matches!(problem.code, ErrorCode::FenceStale | ErrorCode::SessionGone)
-                && problem.cause != Some(SessionEndCause::Closed)
-        }),
+    fn was_taken_away(&self, error: &Error) -> bool {
+        use SessionEndCause::{Closed, Died, EndedByOperator, Reclaimed};
+
+        let cause = match (error, error.code()) {
+            (Error::Lost(LostCause::Gone { cause, .. }), _) => Some(*cause),
+            (_, Some(ErrorCode::SessionGone)) => error.problem().and_then(|it| it.cause),
+            (Error::Lost(_), _) | (_, Some(ErrorCode::FenceStale)) => None,
+            _ => return false,
+        };
+        match cause {
+            // An earlier attempt of the release can have closed the session.
+            Some(Closed) => false,
+            Some(Died | EndedByOperator | Reclaimed) => true,
+            _ => self.valid_until.is_none_or(|end| Instant::now() < end),
+        }
     }
 }

@@ -208,7 +208,7 @@ Exit codes:
   120  invalid arguments
   121  the lock is held or delayed, or --wait timed out (see --conflict-exit-code)
   122  another error, such as an unavailable cluster; the command was not started
-  123  the lock was lost or revoked, or --max-hold was reached, before exec could release it
+  123  the lock was lost or revoked, or --max-hold was reached; a running command was terminated
   124  the internal process that supervises the command was killed, and the command with it
   126  the command cannot be executed
   127  the command was not found")]

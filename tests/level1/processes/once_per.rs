@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::process::Output;
 use std::time::Duration;
 
-use jepsen_lite::link::{Flow, Proxy};
+use jepsen_lite::link::{Conditions, Flow, Proxy};
 use jepsen_lite::{Cluster, wait_for};
 
 use super::commands::run;
@@ -186,31 +186,42 @@ async fn run_fails_if_its_release_reveals_a_loss() {
     }
 }
 
-#[tokio::test]
-async fn run_succeeds_if_only_its_release_is_later_than_the_maximum_hold_time() {
+/// Runs a command that ends with `last_step`. Its release is held back until the maximum hold time
+/// is over. Returns the exit code of `exec`.
+async fn exec_with_late_release(last_step: &str) -> Option<i32> {
     let cluster = one_node().await;
-    let caller = Caller::of(&cluster);
     let link = link_to(&cluster, Duration::ZERO);
     let [started, may_end] = ["started", "may-end"].map(|name| cluster.dir().join(name));
-    let script = r#"touch "$0"; until [ -e "$1" ]; do sleep 0.05; done"#;
+    let script = format!(r#"touch "$0"; until [ -e "$1" ]; do sleep 0.05; done; {last_step}"#);
     let mut exec = tokio::process::Command::from(lockring_command())
+        .env("DIRECT", &cluster.endpoints()[0])
         .args(["exec", "job", "--ttl", "10m", "--max-hold", "8s"])
         .args(["--endpoints", &link.address().to_string()])
-        .args(["--", "sh", "-c", script])
+        .args(["--", "sh", "-c", &script])
         .args([&started, &may_end])
         .spawn()
         .unwrap();
     let has_started = async || started.exists().then_some(());
     wait_for("the command", TIMEOUT, has_started).await.unwrap();
 
-    link.change(|link| link.upstream = Flow::Stalled);
+    link.change(|link| (link.upstream, link.downstream) = (Flow::Stalled, Flow::Stalled));
     fs::write(may_end, "").unwrap();
-    let has_ended = async || caller.held_fence("job").await.is_none().then_some(());
-    wait_for("the lease to end", TIMEOUT, has_ended)
-        .await
-        .unwrap();
-    link.change(|link| link.upstream = Flow::Normal);
-    assert_eq!(exec.wait().await.unwrap().code(), Some(0));
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    link.change(|link| *link = Conditions::default());
+    exec.wait().await.unwrap().code()
+}
+
+#[tokio::test]
+async fn run_succeeds_if_only_its_release_is_later_than_the_maximum_hold_time() {
+    assert_eq!(exec_with_late_release("true").await, Some(0));
+}
+
+#[tokio::test]
+async fn run_fails_if_a_late_release_reveals_that_an_operator_has_ended_the_session() {
+    let lockring = env!("CARGO_BIN_EXE_lockring");
+    let short_id = "$(printf %.8s $LOCKRING_SESSION)";
+    let end = format!("{lockring} session close {short_id} --reason test --endpoints $DIRECT");
+    assert_eq!(exec_with_late_release(&end).await, Some(123));
 }
 
 /// Regression test: the retry reported that it was too early to run the job again, and exited with
