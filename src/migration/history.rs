@@ -20,7 +20,12 @@ pub(crate) fn convert_history(from: &Path, to: &Path) -> io::Result<()> {
         .unwrap_or_else(|_| Err(invalid("the database is corrupt")))?;
     std::fs::remove_dir_all(copy)?;
     // sled does not sync the files in which it stores large pages.
-    Ok(rustix::fs::syncfs(std::fs::File::open(to)?)?)
+    let directory = std::fs::File::open(to)?;
+    #[cfg(target_os = "linux")]
+    rustix::fs::syncfs(&directory)?;
+    #[cfg(not(target_os = "linux"))]
+    rustix::fs::sync();
+    directory.sync_all()
 }
 
 fn convert_database(from: &Path, to: &Path) -> io::Result<()> {
