@@ -213,13 +213,15 @@ impl Acquisition {
 
         drop(session.registration);
         let closed = session.session.close().await.map_err(as_loss)?;
-        // The application can have added leases to the session, so prefer the list to the number.
-        // After a retry, only the number is known.
+        // The command of `lockring exec`, which follows events, can add leases to the session. So
+        // prefer the list to the number. After a retry, only the number is known.
         let is_listed =
             |lease: &GrantedLease| closed.released.iter().any(|it| it.fence == lease.fence);
         let total = closed.released_total as usize;
         let has_ended = if closed.released.len() < total {
             total < acquired.leases.len()
+                || (self.options.follows_events
+                    && events::history_has_loss(self.transport(), acquired).await)
         } else {
             !acquired.leases.iter().all(is_listed)
         };

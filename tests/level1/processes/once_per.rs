@@ -186,6 +186,48 @@ async fn run_fails_if_its_release_reveals_a_loss() {
     }
 }
 
+/// Runs a command that adds a lease to the session of `exec`, and ends with `last_step`. The
+/// response to the first attempt of the release is lost. Returns the exit code of `exec`.
+async fn exec_with_another_lease_and_a_retried_release(last_step: &str) -> Option<i32> {
+    let cluster = one_node().await;
+    let caller = Caller::of(&cluster);
+    let link = link_to(&cluster, Duration::ZERO);
+    let may_end = cluster.dir().join("may-end");
+    let script = format!(
+        r#"lockring=$0; export LOCKRING_ENDPOINTS=$1
+        "$lockring" acquire other --session $LOCKRING_SESSION
+        until [ -e "$2" ]; do sleep 0.05; done; {last_step}"#
+    );
+    let mut exec = tokio::process::Command::from(lockring_command())
+        .args(["exec", "job", "--ttl", "10m"])
+        .args(["--endpoints", &link.address().to_string()])
+        .args(["--", "sh", "-ec", &script, env!("CARGO_BIN_EXE_lockring")])
+        .arg(&cluster.endpoints()[0])
+        .arg(&may_end)
+        .spawn()
+        .unwrap();
+    let is_added = async || caller.held_fence("other").await;
+    wait_for("the other lease", TIMEOUT, is_added)
+        .await
+        .unwrap();
+
+    link.change(|link| link.downstream = Flow::Dropped);
+    fs::write(may_end, "").unwrap();
+    let is_closed = async || caller.held_fence("other").await.is_none().then_some(());
+    wait_for("the release", TIMEOUT, is_closed).await.unwrap();
+    link.change(|link| *link = Conditions::default());
+    exec.wait().await.unwrap().code()
+}
+
+/// Regression test: the added lease made up for the broken one in the number of released leases.
+#[tokio::test]
+async fn retried_release_reveals_a_break_beside_another_lease() {
+    let run = exec_with_another_lease_and_a_retried_release;
+    assert_eq!(run("true").await, Some(0));
+    let code = run(r#""$lockring" break job --reason test"#).await;
+    assert_eq!(code, Some(123));
+}
+
 /// Runs a command that ends with `last_step`. Its release is held back until the maximum hold time
 /// is over. Returns the exit code of `exec`.
 async fn exec_with_late_release(last_step: &str) -> Option<i32> {
