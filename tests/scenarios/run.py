@@ -71,6 +71,7 @@ SCENARIOS = {
 }
 # These scenarios need all of the host's resources, so they run one at a time, after the others.
 HEAVY = {
+    "commits_are_slow",
     "first_of_a_burst_have_connections",
     "grant_ends_between_renewals",
     "many_locks_are_held",
