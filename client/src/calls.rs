@@ -413,7 +413,7 @@ fn parse_reason(reason: &str) -> Result<Reason, Error> {
 }
 
 /// Appends the fields of `query` to `path` as a query string, omitting fields that are `None`.
-pub(crate) fn with_query(path: &str, query: &impl Serialize) -> String {
+fn with_query(path: &str, query: &impl Serialize) -> String {
     let fields = serde_json::to_value(query).expect("queries contain only text and numbers");
     let mut path = path.to_owned();
     let fields = fields.as_object().into_iter().flatten();

@@ -7,14 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::acquire::AcquiredLeases;
-use crate::calls::with_query;
 use crate::countdown::BootTime;
 use crate::error::LostCause;
 use crate::transport::Transport;
-use crate::transport::connection::Method;
-use crate::transport::result::from_json;
 use crate::transport::stream::EventStream;
-use crate::wire::{LeaseEndCause, SessionEvent, Why, WhyQuery, route};
+use crate::wire::{LeaseEndCause, SessionEvent, route};
 
 /// The delay before reconnecting after the stream has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -42,29 +39,6 @@ pub(super) async fn follow_session(
             }
         }
     }
-}
-
-/// Returns whether the history shows that a lease of `acquired` was lost. A session's own events
-/// cannot be read once it has ended. Returns `false` if the history cannot be read.
-pub(super) async fn history_has_loss(
-    transport: &Arc<Transport>,
-    acquired: &AcquiredLeases,
-) -> bool {
-    for lease in &acquired.leases {
-        let query = WhyQuery {
-            fence: Some(lease.fence),
-            ..WhyQuery::default()
-        };
-        let path = with_query(&route::why(lease.lock.as_str()), &query);
-        let mut request = transport.request(Method::Get, path, Vec::new());
-        if let Ok(why) = transport.call(&mut request, from_json::<Why>).await
-            && let Some(end) = why.body.end
-            && end.cause != Some(LeaseEndCause::Closed)
-        {
-            return true;
-        }
-    }
-    false
 }
 
 fn apply_event(acquired: &AcquiredLeases, event: SessionEvent) {

@@ -7,7 +7,7 @@ use lockring_core::{Fence, SessionId};
 use tokio::sync::oneshot;
 
 use super::checkpoint::{check_mode, parse_text};
-use super::keep::{HeldLeases, Lease, ReleaseOptions, ReleaseRequest, as_loss};
+use super::keep::{HeldLeases, Lease, ReleaseOptions, ReleaseRequest, Released, as_loss};
 use super::validity::Revocation;
 use crate::client::Client;
 use crate::durations;
@@ -316,8 +316,23 @@ impl LockGuard {
         }
     }
 
-    /// Asks the background task to release the lock, and waits for the result.
+    /// Like [`Self::release`], for a holder whose session others may have added leases to. Returns
+    /// `false` if such a lease could have made up for the loss of this one.
+    ///
+    /// # Errors
+    /// See [`Self::release`].
+    #[doc(hidden)]
+    pub async fn release_with_session(self) -> Result<bool, Error> {
+        let released = self.request_release(ReleaseOptions::default()).await?;
+        Ok(released == Released::ByName)
+    }
+
     async fn send_release(self, options: ReleaseOptions) -> Result<(), Error> {
+        self.request_release(options).await.map(drop)
+    }
+
+    /// Asks the background task to release the lock, and waits for the result.
+    async fn request_release(self, options: ReleaseOptions) -> Result<Released, Error> {
         self.client.sessions().check_process()?;
         durations::PERIOD.check(options.once_per)?;
         let (result, released) = oneshot::channel();

@@ -61,7 +61,15 @@ pub(super) struct HeldLeases {
 /// An explicit release, sent from the guard to the task. The task replies on `result`.
 pub(super) struct ReleaseRequest {
     pub(super) options: ReleaseOptions,
-    pub(super) result: oneshot::Sender<Result<(), Error>>,
+    pub(super) result: oneshot::Sender<Result<Released, Error>>,
+}
+
+/// How the cluster has confirmed that a release ended the leases.
+#[derive(PartialEq, Eq)]
+pub(super) enum Released {
+    ByName,
+    /// The session had at least as many leases as were acquired.
+    ByNumber,
 }
 
 /// What the release of a single lock does in addition.
@@ -195,7 +203,7 @@ impl Acquisition {
         session: LockSession,
         acquired: &AcquiredLeases,
         options: ReleaseOptions,
-    ) -> Result<(), Error> {
+    ) -> Result<Released, Error> {
         // Closing a session can neither start a period nor write a checkpoint.
         if let [lease] = &*acquired.leases
             && (options.once_per.is_some() || options.checkpoint.is_some())
@@ -208,27 +216,23 @@ impl Acquisition {
                 checkpoint: options.checkpoint,
             };
             let released = self.transport().release(lease.lock.as_str(), &body).await;
-            return released.map(drop).map_err(as_loss);
+            return released.map(|_| Released::ByName).map_err(as_loss);
         }
 
         drop(session.registration);
         let closed = session.session.close().await.map_err(as_loss)?;
-        // The command of `lockring exec`, which follows events, can add leases to the session. So
-        // prefer the list to the number. After a retry, only the number is known.
+        // The command of `lockring exec` can add leases to the session, so prefer the list to the
+        // number. After a retry, only the number is known.
         let is_listed =
             |lease: &GrantedLease| closed.released.iter().any(|it| it.fence == lease.fence);
         let total = closed.released_total as usize;
-        let has_ended = if closed.released.len() < total {
-            total < acquired.leases.len()
-                || (self.options.follows_events
-                    && events::history_has_loss(self.transport(), acquired).await)
+        if acquired.leases.iter().all(is_listed) {
+            Ok(Released::ByName)
+        } else if closed.released.len() < total && total >= acquired.leases.len() {
+            Ok(Released::ByNumber)
         } else {
-            !acquired.leases.iter().all(is_listed)
-        };
-        if has_ended {
-            return Err(Error::Lost(LostCause::Broken { reason: None }));
+            Err(Error::Lost(LostCause::Broken { reason: None }))
         }
-        Ok(())
     }
 }
 

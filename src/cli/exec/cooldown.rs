@@ -53,7 +53,7 @@ pub(super) async fn release(
     cooldown: Duration,
     mut result: RunResult,
 ) -> RunResult {
-    let run = EndedRun::new(&guard, result);
+    let run = EndedRun::new(client, &guard, result);
     let release = async {
         let period = age.now().await + cooldown;
 
@@ -69,10 +69,13 @@ pub(super) async fn release(
     };
     let is_released = match result {
         RunResult::LeaseLost => matches!(timeout(CLOSE_TIMEOUT, release).await, Ok(Ok(_))),
-        _ => release
-            .await
-            .inspect_err(|error| result = run.report_failed_release(error))
-            .is_ok(),
+        _ => match release.await {
+            Ok(_) => true,
+            Err(error) => {
+                result = run.report_failed_release(&error).await;
+                false
+            }
+        },
     };
 
     if is_released {

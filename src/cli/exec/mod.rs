@@ -426,12 +426,18 @@ impl Exec {
             abandon(&client, guard, result).await;
             return Ok(result);
         }
-        let run = EndedRun::new(&guard, result);
-        let released = match (result, self.once_per) {
-            (RunResult::Exited(0), Some(period)) => guard.complete(with_tolerance(period)).await,
-            _ => guard.release().await,
+        let run = EndedRun::new(&client, &guard, result);
+        let is_confirmed = match (result, self.once_per) {
+            (RunResult::Exited(0), Some(period)) => {
+                guard.complete(with_tolerance(period)).await.map(|()| true)
+            }
+            _ => guard.release_with_session().await,
         };
-        Ok(released.map_or_else(|error| run.report_failed_release(&error), |()| result))
+        Ok(match is_confirmed {
+            Ok(true) => result,
+            Ok(false) => run.check_unconfirmed_release().await,
+            Err(error) => run.report_failed_release(&error).await,
+        })
     }
 
     /// Rejects a period that the cluster would reject only after the command has run.

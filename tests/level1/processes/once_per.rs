@@ -266,6 +266,13 @@ async fn run_fails_if_a_late_release_reveals_that_an_operator_has_ended_the_sess
     assert_eq!(exec_with_late_release(&end).await, Some(123));
 }
 
+#[tokio::test]
+async fn run_fails_if_a_late_release_reveals_a_break() {
+    let lockring = env!("CARGO_BIN_EXE_lockring");
+    let end = format!("{lockring} break job --reason test --endpoints $DIRECT");
+    assert_eq!(exec_with_late_release(&end).await, Some(123));
+}
+
 /// Regression test: the retry reported that it was too early to run the job again, and exited with
 /// code 0.
 #[tokio::test]
