@@ -1,13 +1,18 @@
 //! What a release that fails or is not confirmed means for the result of a run.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lockring_client::wire::{ErrorCode, LeaseEndCause, SessionEndCause, WhyQuery};
 use lockring_client::{Client, Error, LockGuard, LostCause};
 use lockring_core::Fence;
+use tokio::time::timeout;
 
 use super::RunResult;
 use crate::cli::print;
+
+/// How long to wait for the history after a release without a response. The cluster is probably
+/// unavailable then.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A run whose command has ended, and whose lock is about to be released.
 pub(super) struct EndedRun<'a> {
@@ -67,7 +72,7 @@ impl<'a> EndedRun<'a> {
             (Error::Lost(LostCause::Gone { cause, .. }), _) => Some(*cause),
             (_, Some(ErrorCode::SessionGone)) => error.problem().and_then(|it| it.cause),
             (Error::Lost(_), _) | (_, Some(ErrorCode::FenceStale)) => None,
-            _ => return false,
+            _ => return timeout(LOOKUP_TIMEOUT, self.history_shows_loss()).await == Ok(true),
         };
         match cause {
             // An earlier attempt of the release can have closed the session.
