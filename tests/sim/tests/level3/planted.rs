@@ -58,7 +58,11 @@ fn finds_a_reclaim_that_ignores_the_owner() {
 
 #[test]
 fn finds_fences_from_the_wall_clock() {
-    let rules = ["mutual-exclusion", "the audit passes"];
+    let rules = [
+        "mutual-exclusion",
+        "the audit passes",
+        "fencing tokens never repeat",
+    ];
     finds("wall-clock-fence", 0, &rules);
 }
 
@@ -173,33 +177,38 @@ fn finds_a_leader_that_loses_quiet_time() {
 
 #[test]
 fn finds_a_second_cluster_of_a_node_without_data() {
-    finds_with("operate", "found-again", "fences rise");
+    finds_with("operate", "found-again", &["fences rise"]);
 }
 
 #[test]
 fn finds_a_voter_that_has_lost_its_disk() {
     // openraft notices that a log has become shorter.
-    finds_with("operate", "forgetful-voter", "no panic");
+    finds_with("operate", "forgetful-voter", &["no panic"]);
 }
 
 #[test]
 fn finds_two_processes_that_vote_with_one_id() {
-    finds_with("operate", "twin-votes", "fences rise");
+    // openraft can be the first to notice that a committed entry is missing.
+    finds_with("operate", "twin-votes", &["fences rise", "no panic"]);
 }
 
 #[test]
 fn finds_a_replacement_that_the_next_leader_does_not_finish() {
-    finds_with("operate", "forgets-rejoining", "members come back");
+    finds_with("operate", "forgets-rejoining", &["members come back"]);
 }
 
 #[test]
 fn finds_a_removed_node_that_is_taken_back() {
-    finds_with("operate", "removed-rejoins", "removed nodes stay out");
+    finds_with("operate", "removed-rejoins", &["removed nodes stay out"]);
 }
 
 #[test]
 fn finds_a_leader_that_only_answers_pings() {
-    finds_with("live", "trusts-pings", "a healthy majority grants a lock");
+    finds_with(
+        "live",
+        "trusts-pings",
+        &["a healthy majority grants a lock"],
+    );
 }
 
 #[test]
@@ -207,18 +216,19 @@ fn finds_a_slow_sync_that_counts_for_ever() {
     finds_with(
         "live",
         "keeps-slow-sync",
-        "a healthy majority grants a lock",
+        &["a healthy majority grants a lock"],
     );
 }
 
-fn finds_with(command: &str, plant: &str, rule: &str) {
+fn finds_with(command: &str, plant: &str, rules: &[&str]) {
     let ran = isolated_command(env!("CARGO_BIN_EXE_lockring-sim"))
         .args([command, "--seeds", "0..300"])
         .env("LOCKRING_PLANT", plant)
         .output()
         .unwrap();
     let output = String::from_utf8_lossy(&ran.stdout);
-    assert!(output.contains(&format!("violated: {rule}")), "{output}");
+    let is_violated = |rule| output.contains(&format!("violated: {rule}"));
+    assert!(rules.iter().any(is_violated), "{output}");
 }
 
 #[test]
