@@ -18,18 +18,16 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
+from typing import Any, Callable, NamedTuple, Optional
 from urllib.parse import quote
 
 from ._background import Notice, completes_within, run
+from ._cluster import Response
 from ._durations import check_timeout
 from ._errors import Closed, Error, NotServed, Refused, SlotsLost, Stalled
 from ._session import Session
+from ._sessions import Sessions
 from ._slots import SLOTS, Key, Slot, Slots, Table, slot_of
-
-if TYPE_CHECKING:
-    from ._cluster import Response
-    from ._sessions import Sessions
 
 # The delay before a retry, and the longest wait between checks of the member's state, in seconds.
 _RETRY_DELAY = 0.5
@@ -91,7 +89,7 @@ class Member:
 
     def __init__(
         self,
-        sessions: "Sessions",
+        sessions: Sessions,
         ring: str,
         name: str,
         settings: dict[str, Any],
@@ -295,7 +293,7 @@ class Member:
             run(_close(session))
             raise
 
-    def _send_change(self, method: str, path: str, body: dict[str, Any]) -> "Response":
+    def _send_change(self, method: str, path: str, body: dict[str, Any]) -> Response:
         return run(self._cluster.call(method, path, body, once=True))
 
     def _watch_table(self) -> None:

@@ -5,16 +5,13 @@ import math
 import os
 from collections.abc import Awaitable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Optional
+from typing import Any, Callable, NamedTuple, Optional, Protocol
 
 from ._background import Notice, create_detached_task, create_task
 from ._checkpoint import Checkpoint
 from ._clock import boot_time
-from ._cluster import Operation, Response, to_json
+from ._cluster import Cluster, Operation, Response, to_json
 from ._errors import Refused
-
-if TYPE_CHECKING:
-    from ._sessions import Sessions
 
 # The allowance for clock drift. The client subtracts this fraction from a session's remaining time,
 # so that the holder stops before the cluster expires the session.
@@ -56,6 +53,26 @@ class _Awaited(NamedTuple):
     grant: "asyncio.Future[Response]"
 
 
+class _Schedule(Protocol):
+    """The schedule of renewals, which a session must keep informed of its deadline and its end."""
+
+    def schedule_tick(self, at: float) -> None: ...
+
+    def remove(self, session: Session) -> None: ...
+
+
+class _Owner(Protocol):
+    """The part of `Sessions` that a session uses."""
+
+    process: int
+    cluster: Cluster
+
+    @property
+    def renewer(self) -> _Schedule: ...
+
+    def forget(self, session: Session) -> None: ...
+
+
 class Session:
     """A session in the cluster, which the client renews until it is closed or lost.
 
@@ -64,7 +81,7 @@ class Session:
     it is still valid.
     """
 
-    def __init__(self, sessions: "Sessions", ttl: float, kind: SessionKind) -> None:
+    def __init__(self, sessions: _Owner, ttl: float, kind: SessionKind) -> None:
         self.id = os.urandom(16).hex()
         self.ttl = ttl
         #: Whether a response has shown that the session was opened.

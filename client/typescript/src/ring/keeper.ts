@@ -14,7 +14,7 @@ import { ClientClosedError, LockLostError, MemberStalledError, SlotsLostError } 
 import { clearTimeout, setImmediate } from "../timers.js";
 import { abortable, sleep, type Signals } from "../waiting.js";
 import type { Guard } from "./guard.js";
-import type { MemberOptions } from "./member.js";
+import type { MemberOptions } from "./options.js";
 import { MemberSession } from "./session.js";
 import { OwnedSlots, rangesOf, type SlotCall, Slots } from "./slots.js";
 import type { MemberInfo, Table } from "./table.js";

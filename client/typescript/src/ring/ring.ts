@@ -4,7 +4,8 @@ import { keepAlive } from "../clock.js";
 import { checkDuration, checkTimeout } from "../durations.js";
 import type { Context } from "../session.js";
 import { Keeper } from "./keeper.js";
-import { Member, type MemberOptions } from "./member.js";
+import { Member } from "./member.js";
+import type { MemberOptions } from "./options.js";
 import type { Table } from "./table.js";
 import { View } from "./view.js";
 
