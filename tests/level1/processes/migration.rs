@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use jepsen_lite::Cluster;
 use serde_json::{Value, json};
 
-use super::stored_data::{check, run};
+use super::stored_data::{check, occupy_old_ports, run};
 use crate::support::calls::Caller;
 use crate::support::{lockring_command, one_node};
 
@@ -56,6 +56,7 @@ async fn restore(cluster: &mut Cluster, folder: &Path) {
 #[tokio::test]
 async fn node_refuses_format_5_and_names_the_command_that_migrates_it() {
     let folder = fixtures("");
+    let _ports = occupy_old_ports(&folder).await;
     let mut cluster = old_node(&folder).await;
     let mut serve = lockring_command();
     let serve = serve

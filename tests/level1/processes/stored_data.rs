@@ -3,17 +3,22 @@
 //! `tests/formats/` contains a directory for each version, with an archived data directory and a
 //! backup. `UPDATE=1` writes these files for the current version.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use jepsen_lite::{Cluster, wait_for};
 use serde_json::json;
+use tokio::net::TcpSocket;
 
 use crate::support::calls::Caller;
 use crate::support::{lockring_command, one_node_with, snippets};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Longer than another test keeps a port.
+const PORT_TIMEOUT: Duration = Duration::from_secs(900);
 /// Uses the features that the data of an earlier version does not have yet.
 const USE_LEVEL_2: &str = "lockring exec --any held,free -- lockring checkpoint save upgraded
     lockring checkpoint show free | grep upgraded";
@@ -32,6 +37,30 @@ pub(super) fn run(cluster: &Cluster, folder: &Path, command: &str) {
         .output()
         .unwrap();
     assert!(ran.status.success(), "{command}: {ran:?}");
+}
+
+/// Occupies the ports of the node that wrote the files in `folder`, as soon as they are free.
+///
+/// `restore` and `recover` refuse to work if a node answers there, and the operating system can
+/// assign these ports to any test's node. Call this function before you start your own.
+pub(super) async fn occupy_old_ports(folder: &Path) -> Vec<TcpSocket> {
+    let backup = fs::read(folder.join("backup")).unwrap();
+    let addresses: BTreeSet<SocketAddr> = backup
+        .windows("127.0.0.1:32768".len())
+        .filter(|bytes| bytes.starts_with(b"127.0.0.1:"))
+        .map(|bytes| str::from_utf8(bytes).unwrap().parse().unwrap())
+        .collect();
+    assert!(!addresses.is_empty(), "the backup names no address");
+
+    let mut sockets = Vec::new();
+    for address in addresses {
+        let socket = TcpSocket::new_v4().unwrap();
+        let what = format!("{address} to be free");
+        let bind = async || socket.bind(address).ok();
+        wait_for(&what, PORT_TIMEOUT, bind).await.unwrap();
+        sockets.push(socket);
+    }
+    sockets
 }
 
 /// Writes the data directory and a backup of a node whose state includes a held lock, a ring and
@@ -87,6 +116,7 @@ async fn data_in_earlier_formats_can_be_opened() {
     let versions = fs::read_to_string(formats.join("versions.txt")).unwrap();
     for version in versions.lines() {
         let folder = formats.join(version);
+        let _ports = occupy_old_ports(&folder).await;
         let mut cluster = start_node().await;
         cluster.kill(1).unwrap();
         cluster.wipe(1).unwrap();
