@@ -24,6 +24,8 @@ use log::Log;
 const SEEDS: u64 = 120;
 /// The number of entries in each log.
 const ENTRIES: usize = 400;
+/// Seeds for rare cases: a period that starts from a lease which replaced another after a downtime.
+const REGRESSIONS: [u64; 1] = [1_799_572_872];
 
 /// Returns the seeds to run. The environment variable `SEED` sets the first seed, and `SEEDS` sets
 /// the number of seeds. If only `SEED` is set, just that seed runs.
@@ -45,7 +47,7 @@ pub(super) fn reproduce(seed: u64, test: &str) -> String {
 
 #[test]
 fn agrees_with_the_naive_model() {
-    for seed in seeds() {
+    for seed in seeds().chain(REGRESSIONS) {
         let mut log = Log::new(seed);
         let bounds = log.bounds();
         let mut naive = Naive::new(bounds);

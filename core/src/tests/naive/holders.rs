@@ -129,6 +129,7 @@ impl Naive {
             since: self.clock,
             attachment: 0,
             value: shown(value),
+            downtimes_ms: vec![],
             ..old
         };
         self.start_lease(0, new);
