@@ -24,8 +24,11 @@ use log::Log;
 const SEEDS: u64 = 120;
 /// The number of entries in each log.
 const ENTRIES: usize = 400;
-/// Seeds for rare cases: a period that starts from a lease which replaced another after a downtime.
-const REGRESSIONS: [u64; 1] = [1_799_572_872];
+/// Seeds that reach rare cases.
+const REGRESSIONS: [u64; 2] = [
+    1_799_572_872, // A period starts from a lease that replaced another after a downtime.
+    1_799_578_318, // Two sessions with similar IDs use similar request IDs.
+];
 
 /// Returns the seeds to run. The environment variable `SEED` sets the first seed, and `SEEDS` sets
 /// the number of seeds. If only `SEED` is set, just that seed runs.

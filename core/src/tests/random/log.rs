@@ -554,7 +554,9 @@ impl Log {
         self.drawn += 1;
         let id = match self.rng.random_range(0..10) {
             0 => self.session(),
-            1 => SessionId::from_bits(self.session().to_bits() + 1),
+            // Real request IDs are hashes. Ours are small, and would cancel out a lower bit in
+            // `RequestId::scoped_to`.
+            1 => SessionId::from_bits(self.session().to_bits() + (1 << 40)),
             _ => session(self.drawn),
         };
         let new = self.new_session(id);
