@@ -34,7 +34,7 @@ def checkpoint_reaches_each_successor(cluster: Cluster) -> None:
         lock = first.lock("a", ttl_ms=LONG_TTL, **settings)
         assert lock.checkpoint() == previous, settings
         lock.save(text)
-        assert lock.checkpoint() == text == _stored(cluster, "a"), settings
+        assert lock.checkpoint() == text == cluster.checkpoint("a"), settings
         lock.release()
         previous = text
 
@@ -84,7 +84,7 @@ def former_holder_cannot_save(cluster: Cluster) -> None:
         lock.save(action)
         assert lost.run(action, text="secret").get("is_lost")
         assert not lost.is_valid()
-        assert _stored(cluster, "a") == action and lock.is_valid()
+        assert cluster.checkpoint("a") == action and lock.is_valid()
         lost.run("release")
         lock.release()
     assert "secret" not in cluster.warnings()
@@ -123,13 +123,13 @@ def late_write_loses(cluster: Cluster) -> None:
     for action, expected in (("clear", None), ("save", "new")):
         assert "error" in lock.run("save", text="old")
         assert "error" not in lock.run(action, text="new")
-        assert deliver() == 412 and _stored(cluster, "a") == expected
+        assert deliver() == 412 and cluster.checkpoint("a") == expected
 
     for action in ("save", "finish"):
         assert "error" in lock.run("save", text="old") and lock.checkpoint() != "old"
         assert deliver() == 200
         assert "error" not in lock.run(action, text=action)
-        assert _stored(cluster, "a") == action
+        assert cluster.checkpoint("a") == action
 
 
 def saves_outlast_the_leader(cluster: Cluster) -> None:
@@ -143,7 +143,7 @@ def saves_outlast_the_leader(cluster: Cluster) -> None:
             cluster.kill(leader)
         # On a busy machine, the election can take longer than the client retries.
         if "error" not in lock.program.answer(save):
-            assert _stored(cluster, "a") == str(count)
+            assert cluster.checkpoint("a") == str(count)
     lock.save("last")
     lock.release()
     assert wait.granted().checkpoint() == "last"
@@ -271,7 +271,7 @@ def close_completes_last_write(cluster: Cluster) -> None:
     assert is_sent.wait(SOON)
     program.run("close")
     program.process.kill()
-    assert _stored(cluster, "a") == "done" and not cluster.fences("a")
+    assert cluster.checkpoint("a") == "done" and not cluster.fences("a")
 
 
 def quota_refuses_checkpoint(cluster: Cluster) -> None:
@@ -297,7 +297,7 @@ def quota_refuses_checkpoint(cluster: Cluster) -> None:
     assert len(refusals) == 1 and refused.is_valid()
     answer = refused.run("finish", text="x" * 4096)
     assert not answer.get("is_lost") and len(refusals) == 2, answer
-    assert _stored(cluster, refused.name) is None
+    assert cluster.checkpoint(refused.name) is None
     # In Rust, the call consumes the guard.
     if "examples/adapter" not in cluster.adapter[0]:
         assert refused.is_valid() and cluster.fences(refused.name) == [refused.fence]
@@ -306,9 +306,3 @@ def quota_refuses_checkpoint(cluster: Cluster) -> None:
     assert "error" not in saved.run("finish", text="y" * 4096)
     for release in [lock.send("release") for lock in locks]:
         program.answer(release)
-
-
-def _stored(cluster: Cluster, name: str) -> str | None:
-    """The checkpoint that the cluster has."""
-    rows = cluster.get(f"/v1/checkpoints?prefix={name}")["checkpoints"]
-    return next((row["text"] for row in rows if row["lock"] == name), None)

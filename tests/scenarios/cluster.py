@@ -148,6 +148,11 @@ class Cluster:
         """The number of requests in the queue."""
         return self.get(f"/v1/locks/{lock}")["queue_total"]
 
+    def checkpoint(self, lock: str) -> str | None:
+        """The checkpoint that the cluster has."""
+        rows = self.get(f"/v1/checkpoints?prefix={lock}")["checkpoints"]
+        return next((row["text"] for row in rows if row["lock"] == lock), None)
+
     def sessions(self):
         """The first digits of the ids of all sessions."""
         return [row["session"] for row in self.get("/v1/sessions")["sessions"]]

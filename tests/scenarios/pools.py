@@ -33,6 +33,18 @@ def list_has_128_locks(cluster: Cluster) -> None:
     rest.release()
 
 
+def list_with_a_stray_space_is_refused(cluster: Cluster) -> None:
+    """A name that only looks like that of a held lock is an error, even without a time limit."""
+    program = cluster.start_program()
+    locks = [program.lock(name, ttl_ms=LONG_TTL) for name in ("env/a", "env/b")]
+    for name in (" env/b", "env/b ", "\ufeffenv/b", "env/b\u200b"):
+        answer = program.request("env/a", alternatives=[name], ttl_ms=LONG_TTL).answer()
+        assert "error" in answer, (name, answer)
+    for lock in locks:
+        lock.release()
+    until(lambda: not cluster.sessions())
+
+
 def any_wait_is_fair(cluster: Cluster) -> None:
     """A caller waits in each queue beside ordinary waiters, and leaves the others on its grant."""
     program = cluster.start_program()

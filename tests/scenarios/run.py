@@ -15,7 +15,10 @@ from pathlib import Path
 
 import checkpoints
 import features
+import hold_times
+import pending_saves
 import pools
+import releases
 import scenarios
 import sessions
 import surroundings
@@ -65,7 +68,18 @@ LIFE_FILES = {
 LIMITS = {"java": {*LIFE_FILES, "first_address_is_dead"}}
 SCENARIOS = {
     name: scenario
-    for module in (scenarios, surroundings, features, sessions, time_limits, checkpoints, pools)
+    for module in (
+        scenarios,
+        surroundings,
+        features,
+        sessions,
+        releases,
+        time_limits,
+        hold_times,
+        checkpoints,
+        pending_saves,
+        pools,
+    )
     for name, scenario in inspect.getmembers(module, inspect.isfunction)
     if scenario.__module__ == module.__name__ and name[0] != "_"
 }

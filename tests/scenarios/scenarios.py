@@ -88,24 +88,6 @@ def grant_is_lost_and_taken_away(cluster):
         lock.granted().release()
 
 
-def answer_to_release_is_lost(cluster):
-    """A client that repeats a release reports a loss if, and only if, the lock had been broken."""
-    lost_answers = []
-
-    def change(data):
-        return b"" if b'"released"' in data and lost_answers and lost_answers.pop() else data
-
-    program = cluster.start_program([cluster.start_balancer(change).url])
-    kept, broken = (program.lock(name, ttl_ms=LONG_TTL) for name in "ab")
-    lost_answers.append(1)
-    kept.release()
-    assert not lost_answers
-
-    cluster.take_away("b", "break")
-    lost_answers.append(1)
-    assert "error" in broken.run("release")
-
-
 def session_expires_before_its_answer(cluster):
     """A client opens another session if the first one has expired when it learns of it."""
     delays = [3]

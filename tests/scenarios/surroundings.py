@@ -46,7 +46,7 @@ def node_behind_balancer_is_cut_off(cluster):
     balancer.switch_to(follower)
     holder, waiter, idle = (cluster.start_program([balancer.url]) for _ in range(3))
     idle.lock("first").release()  # From now on, no caller gives up.
-    lock = holder.lock("a", ttl_ms=15_000)
+    lock = holder.lock("a", ttl_ms=18_000)
     wait = waiter.wait_for("a", action="campaign", value="next", ttl_ms=LONG_TTL)
     observation = waiter.send("observe", name="a", value="next")
     # Slow requests overlap, so each of them leaves an idle connection.
@@ -59,7 +59,7 @@ def node_behind_balancer_is_cut_off(cluster):
         time.sleep(6)  # A Service of Kubernetes takes this long to notice.
         balancer.switch_to(leader)
         next_lock = idle.request("c", wait_ms=0)
-        time.sleep(10)  # the rest of the TTL
+        time.sleep(12)  # the rest of the TTL
         assert lock.is_valid()
         next_lock.granted().release()
         lock.release()
