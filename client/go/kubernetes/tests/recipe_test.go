@@ -31,7 +31,7 @@ func TestMain(m *testing.M) {
 	if directory, err = os.MkdirTemp("", "lockring-kubernetes-"); err != nil {
 		log.Fatal(err)
 	}
-	os.Setenv("LOCKRING_PROGRAM", cmp.Or(os.Getenv("LOCKRING"), "../../../target/debug/lockring"))
+	os.Setenv("LOCKRING_PROGRAM", cmp.Or(os.Getenv("LOCKRING"), "../../../../target/debug/lockring"))
 	os.Setenv("LOCKRING_LIFE_DIR", filepath.Join(directory, "life"))
 	os.Setenv("KUBECONFIG", filepath.Join(directory, "kubeconfig"))
 	code := m.Run()
@@ -42,7 +42,7 @@ func TestMain(m *testing.M) {
 // TestRecipe runs the program in docs/guides/integrations/kubernetes-controllers.md.
 func TestRecipe(t *testing.T) {
 	t.Parallel()
-	page, err := os.ReadFile("../../../docs/guides/integrations/kubernetes-controllers.md")
+	page, err := os.ReadFile("../../../../docs/guides/integrations/kubernetes-controllers.md")
 	check(t, err)
 	code := regexp.MustCompile("(?s)```go\n(.*?)```").FindSubmatch(page)[1]
 	check(t, os.WriteFile(os.Getenv("KUBECONFIG"), []byte(kubeconfig), 0o600))
