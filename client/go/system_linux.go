@@ -230,7 +230,7 @@ func livenessDirectory() (string, error) {
 	if !isSet {
 		directory = fmt.Sprintf("/dev/shm/lockring-%d", os.Geteuid())
 	}
-	_ = os.Mkdir(directory, 0o700) // The directory usually exists already.
+	_ = os.MkdirAll(directory, 0o700) // The directory usually exists already.
 	info, err := os.Lstat(directory)
 	if err != nil {
 		return "", err
