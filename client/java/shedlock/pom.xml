@@ -15,10 +15,12 @@
       <artifactId>lockring-client</artifactId>
       <version>${project.version}</version>
     </dependency>
+    <!-- The application chooses the version, which must match its other ShedLock modules. -->
     <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>
       <artifactId>shedlock-core</artifactId>
       <version>${shedlock.version}</version>
+      <scope>provided</scope>
     </dependency>
     <!-- The compiler needs this to read the module of ShedLock. -->
     <dependency>
