@@ -140,13 +140,17 @@ class Cluster:
         leader = until(lambda: self.get("/v1/cluster")["leader"])
         return next(node for node in self.nodes if node["id"] == leader)
 
+    def lock(self, name: str) -> dict:
+        """What the cluster reports of a lock."""
+        return self.get(f"/v1/locks/{name.replace('/', '%2F')}")
+
     def fences(self, lock):
         """The fences of the current holders."""
-        return [holder["fence"] for holder in self.get(f"/v1/locks/{lock}")["holders"]]
+        return [holder["fence"] for holder in self.lock(lock)["holders"]]
 
     def waiting(self, lock):
         """The number of requests in the queue."""
-        return self.get(f"/v1/locks/{lock}")["queue_total"]
+        return self.lock(lock)["queue_total"]
 
     def checkpoint(self, lock: str) -> str | None:
         """The checkpoint that the cluster has."""

@@ -3,7 +3,7 @@
 import time
 
 from cluster import Cluster
-from program import LONG_TTL
+from program import LONG_TTL, until
 
 
 def deadline_allows_for_a_slow_clock(cluster: Cluster) -> None:
@@ -61,6 +61,20 @@ def refresh_reveals_a_break(cluster: Cluster) -> None:
     lock = program.lock("a", ttl_ms=LONG_TTL, max_hold_ms=60_000)
     assert lock.fence > broken[0] and cluster.fences("a") == [lock.fence]
     lock.release()
+
+
+def hold_time_is_too_short(cluster: Cluster) -> None:
+    """A call without a time limit fails if its leases keep ending before they arrive."""
+
+    def delay(data: bytes) -> bytes:
+        if _is_grant(data):
+            time.sleep(0.3)
+        return data
+
+    program = cluster.start_program([cluster.start_balancer(delay).url])
+    answer = program.request("a", ttl_ms=LONG_TTL, max_hold_ms=50).answer()
+    assert "hold" in answer.get("error", "").lower(), answer
+    until(lambda: not cluster.sessions())
 
 
 def _is_grant(data: bytes) -> bool:

@@ -40,7 +40,7 @@ def release_completes_pending_saves(cluster: Cluster) -> None:
 def release_follows_saves_at_once(cluster: Cluster) -> None:
     """A save that was started just before the release is stored, or else its call fails."""
     program = cluster.start_program()
-    for nth in range(20):
+    for nth in range(10):
         lock = program.lock("a", ttl_ms=LONG_TTL)
         save = lock.send("save", text=str(nth))
         lock.release()

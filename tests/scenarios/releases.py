@@ -2,9 +2,10 @@
 
 import re
 import threading
+import time
 
 from cluster import Cluster
-from program import LONG_TTL, SOON, Program, until
+from program import LONG_TTL, Lock, Program, until
 
 
 def break_is_reported_after_a_partition(cluster: Cluster) -> None:
@@ -69,24 +70,61 @@ def forgotten_release_is_not_confirmed(cluster: Cluster) -> None:
     assert answer.get("is_lost"), answer
 
 
-def revocation_ends_during_release(cluster: Cluster) -> None:
-    """A revocation whose deadline passes while the release is on its way is no loss."""
-    is_sent = threading.Event()
-    flows = threading.Event()
+def period_starts_despite_a_broken_lock(cluster: Cluster) -> None:
+    """If one of several locks was broken, the others still get their period."""
+    if "examples/adapter" in cluster.adapter[0]:
+        return  # Rust has no period for several locks.
+    program = cluster.start_program()
+    lock = program.lock("a", others=["b"], ttl_ms=LONG_TTL)
+    cluster.take_away("a", "break")
+    assert lock.run("complete", period_ms=LONG_TTL).get("is_lost")
+    assert program.request("b", wait_ms=0).answer().get("delay_cause") == "once_per"
+
+
+def refusal_follows_the_partial_release(cluster: Cluster) -> None:
+    """A call that has got only some of its locks waits briefly for their release."""
+    answered_early: list[bool] = []
 
     def delay(data: bytes) -> bytes:
         if data.startswith(b"DELETE "):
-            is_sent.set()
-            flows.wait(SOON)
+            time.sleep(0.2)
+            answered_early.append(wait.is_answered())
         return data
 
+    def waits_for_release() -> bool:
+        nonlocal wait
+        answered_early.clear()
+        wait = program.request("a", others=["b"], ttl_ms=LONG_TTL, wait_ms=2_000)
+        assert "held" in wait.answer(), wait.answer()
+        until(lambda: not cluster.fences("a"))
+        return answered_early[:1] == [False]
+
+    obstacle = cluster.start_program().lock("b", ttl_ms=LONG_TTL)
     program = cluster.start_program([cluster.start_balancer(delay).url])
-    release = program.lock("a", ttl_ms=LONG_TTL).send("release")
-    assert is_sent.wait(SOON)
-    cluster.take_away("a", "revoke")
-    until(lambda: not cluster.fences("a"))
-    flows.set()
-    assert "error" not in program.answer(release), program.answer(release)
+    wait: Lock
+    # On a busy machine, the release can take longer than the call waits.
+    until(waits_for_release)
+    obstacle.release()
+
+
+def close_has_one_time_limit(cluster: Cluster) -> None:
+    """Releases that are acknowledged one by one do not extend the time limit of a close."""
+    # When each lock's release gets through. The last one would keep the close waiting for 42 s.
+    arrivals: dict[bytes, float] = {}
+
+    def change(data: bytes) -> bytes:
+        is_early = any(path in data and time.monotonic() < at for path, at in arrivals.items())
+        return b"" if is_early else data
+
+    program = cluster.start_program([cluster.start_balancer(change).url])
+    locks = [program.lock(f"a{nth}", ttl_ms=LONG_TTL) for nth in range(7)]
+    arrivals = {b"/a%d/" % nth: time.monotonic() + 6 * (nth + 1) for nth in range(7)}
+    for lock in locks:
+        lock.send("complete", period_ms=1)
+    time.sleep(0.5)
+    close = program.send("close")
+    until(lambda: close in program.answers)
+    cluster.locks.clear()  # A lock may stay until its TTL has passed.
 
 
 def _start_behind_partition(cluster: Cluster, prefix: bytes) -> tuple[Program, threading.Event]:
