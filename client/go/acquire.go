@@ -31,6 +31,8 @@ const (
 	// about to time out, and most grants would be wasted.
 	marginDivisor = 4
 	marginMax     = 2 * time.Second
+	// The hold time is refreshed if the grant took at least hold/holdRefreshDivisor to arrive.
+	holdRefreshDivisor = 100
 	// A call that has waited this long for a lock logs the lock's holders.
 	logHoldersAfter = 30 * time.Second
 
@@ -281,6 +283,7 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 	c.awaitDeathReports(ctx)
 
 	var delay backoff
+	hasOutlastedHold := false
 	for attempt := 1; ; attempt++ {
 		s := c.addSession(newSessionID(), settings)
 		err := s.acquireOrClose(ctx, names)
@@ -288,6 +291,16 @@ func (c *Client) acquire(ctx context.Context, names []string, settings settings)
 			return s, err
 		}
 
+		// With multiple locks, the hold time can also run out during the wait for a later one.
+		isSingle := settings.isAny || len(names) == 1
+		hasEnded := errors.Is(err, errMaxHold) || hasCode(err, "lease_ended")
+		if settings.hasMaxHold && isSingle && hasEnded {
+			if hasOutlastedHold {
+				return nil, fmt.Errorf("the lease ended twice before its grant arrived; the "+
+					"maximum hold time of %v is too short, so increase MaxHold", settings.maxHold)
+			}
+			hasOutlastedHold = true
+		}
 		if !settings.waits && attempt == sessionsPerTryMax {
 			return nil, fmt.Errorf("%w; %v", ErrUnavailable, err)
 		}
@@ -451,13 +464,8 @@ func (s *session) request(ctx context.Context, path, name string, body acquireRe
 			return s.check()
 		}
 	}
-	if err == nil && s.maxHold != 0 && now()-r.sent > s.maxHold/100 {
-		// The client counts the remaining hold time from when it sent the request, so time spent
-		// waiting would shorten the lease locally. If that would cost more than 1% of the hold
-		// time, resend the request with the same idempotency key: the cluster responds immediately
-		// with the time that remains.
-		r.kind = kindPlain
-		err = c.cluster.call(ctx, &r)
+	if err == nil && response.HoldEndsInMS != nil {
+		err = s.refreshHold(ctx, &r, &response)
 	}
 	if err != nil {
 		return err
@@ -468,6 +476,29 @@ func (s *session) request(ctx context.Context, path, name string, body acquireRe
 	}
 	s.granted(r.sent, response)
 	return s.check()
+}
+
+// refreshHold resends the granted request r if the grant was slow to arrive, and updates r.sent and
+// the hold time in response. The client counts the hold time from when it sent the request, so time
+// spent waiting would shorten the lease locally. With the same idempotency key, the cluster
+// responds immediately with the time that remains. The first grant stays in effect unless the
+// cluster responds that the lease has ended.
+func (s *session) refreshHold(ctx context.Context, r *request, response *grant) error {
+	hold := time.Duration(*response.HoldEndsInMS) * time.Millisecond
+	if now()-r.sent < hold/holdRefreshDivisor {
+		return nil
+	}
+
+	var refreshed grant
+	again := *r
+	again.kind, again.result, again.retryTimeout = kindPlain, &refreshed, retryTimeout
+	err := s.client.cluster.call(ctx, &again)
+	if err == nil {
+		r.sent, response.HoldEndsInMS = again.sent, refreshed.HoldEndsInMS
+	} else if hasCode(err, "lease_ended", "session_gone") {
+		return err
+	}
+	return nil
 }
 
 // waitInQueue resends a request that has joined the queue of a lock, until it has a result.

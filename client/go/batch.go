@@ -176,7 +176,7 @@ func (c *cluster) sendBatch(entries []*entry) {
 	if err == nil && len(response.Responses) != len(entries) {
 		err = errors.New("the response does not match the batch")
 	}
-	if !isFinal(err) {
+	if !isFinal(err) && !hasCode(err, "limit") {
 		c.avoid(n) // Before the next batch is sent.
 	}
 

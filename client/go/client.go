@@ -37,19 +37,22 @@ import (
 
 const (
 	defaultTTL = 10 * time.Second
+	// closeTimeMax is how long Close waits for saves and releases.
+	closeTimeMax = 10 * time.Second
 	// ownerBytesMax is the size of the longest owner label that the cluster accepts.
 	ownerBytesMax = 128
 )
 
 // Config contains the settings of a [Client]. All fields are optional.
 type Config struct {
-	// Endpoints is a comma-separated list of API addresses. List all nodes, or a load balancer.
-	// Behind a reverse proxy, an endpoint can include a path, as in https://example.org/lockring.
-	// The default is the cluster of "lockring dev":
+	// Endpoints is a list of API addresses, separated by commas or whitespace. List all nodes, or a
+	// load balancer. Behind a reverse proxy, an endpoint can include a path, as in
+	// https://example.org/lockring. The default is the cluster of "lockring dev":
 	// http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440.
 	//
 	// HOST:PORT means https if TLS is set, and otherwise http. With an access token and without
-	// TLS, an endpoint needs a scheme unless it is a loopback address.
+	// TLS, an endpoint needs a scheme unless it is a loopback address. With TLS, http:// is an
+	// error.
 	Endpoints string
 	// TTL is how long a lock remains held without a renewal, and therefore how long other clients
 	// wait for the lock if this host fails. It must be between 500 ms and 30 days. With a short
@@ -160,19 +163,25 @@ func defaultOwner() string {
 	return strings.ToValidUTF8(host[:min(len(host), ownerBytesMax-len(pid))], "") + pid
 }
 
-// Close completes the releases that are in progress. Waiting calls and all subsequent calls fail
-// with [ErrClosed]. Ring members leave their rings without handing off their slots.
+// Close completes the saves and releases that are in progress, and fails if one of them does. Calls
+// that wait for a lock and all subsequent calls fail with [ErrClosed]. Ring members leave their
+// rings without handing off their slots.
 //
-// A lock that is still held is no longer renewed, and is reported as lost with an error that
+// A lock that is still held is then no longer renewed, and is reported as lost with an error that
 // matches both [ErrLost] and ErrClosed. Other clients can acquire it once it is unlocked or
 // expires.
 //
-// During an outage, Close returns an error after 10 s, and the releases continue in the background.
+// Close waits for at most 10 s. After that, it returns an error, and the releases continue in the
+// background.
 func (c *Client) Close() error {
+	ctx, cancel := context.WithTimeoutCause(context.Background(), closeTimeMax, ErrUnavailable)
+	defer cancel()
 	c.deactivate(ErrClosed)
 	c.mu.Lock()
 	sessions := slices.Collect(maps.Keys(c.sessions))
 	c.mu.Unlock()
+
+	err := awaitSaves(ctx, sessions)
 	sessions = slices.DeleteFunc(sessions, (*session).loseIfHeld)
 	for _, s := range sessions {
 		// Otherwise, the call that is opening the session closes it once its request has stopped.
@@ -180,19 +189,7 @@ func (c *Client) Close() error {
 			s.close(ErrClosed, noPeriod)
 		}
 	}
-
-	var err error
-	for _, s := range sessions {
-		if !c.cluster.await(s.closing.done, retryTimeout) {
-			err = ErrUnavailable
-			break
-		}
-		// Report only failures that can leave a lock held. ErrLost means that the session or a
-		// lease had already ended.
-		if !errors.Is(s.closing.err, ErrLost) {
-			err = cmp.Or(err, s.closing.err)
-		}
-	}
+	err = errors.Join(err, awaitClosed(ctx, sessions))
 
 	c.liveness.deleteIfUnused()
 	for _, n := range c.cluster.nodes {
@@ -202,6 +199,37 @@ func (c *Client) Close() error {
 		return fmt.Errorf("lockring: close: %w", err)
 	}
 	return nil
+}
+
+// awaitSaves waits for the saves that are waiting now, and returns the first error.
+func awaitSaves(ctx context.Context, sessions []*session) (err error) {
+	var all []waitingSaves
+	for _, s := range sessions {
+		s.state.mu.Lock()
+		all = append(all, s.waitingSaves())
+		s.state.mu.Unlock()
+	}
+	for _, saves := range all {
+		err = cmp.Or(err, saves.await(ctx))
+	}
+	return err
+}
+
+// awaitClosed waits until the sessions are closed, and returns the first error.
+func awaitClosed(ctx context.Context, sessions []*session) (err error) {
+	for _, s := range sessions {
+		select {
+		case <-s.closing.done:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+		// Report only failures that can leave a lock held. ErrLost means that the session or a
+		// lease had already ended.
+		if !errors.Is(s.closing.err, ErrLost) {
+			err = cmp.Or(err, s.closing.err)
+		}
+	}
+	return err
 }
 
 // awaitDeathReports terminates the sessions of dead processes on this host, so that an application

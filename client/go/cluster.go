@@ -7,9 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/http"
-	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,8 +17,6 @@ import (
 )
 
 const (
-	// The endpoints of "lockring dev".
-	defaultEndpoints = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440"
 	// avoidTime is how long the client ignores Lockring-Leader headers that point to a node after
 	// that node has failed.
 	avoidTime = 10 * time.Second
@@ -28,12 +24,6 @@ const (
 	// is treated as having timed out.
 	slowAfter = 250 * time.Millisecond
 )
-
-// secretMarkers are the characters that delimit the parts of a URL in which secrets are passed.
-const secretMarkers = "@?#"
-
-var errSecretInEndpoint = errors.New(
-	"endpoint must not contain credentials, a query or a fragment (@, ? or #)")
 
 // errForeign is the error of one node. If all nodes return it, the call fails with ErrOtherCluster.
 var errForeign = errors.New("this node belongs to a different cluster from the one this " +
@@ -59,51 +49,20 @@ type cluster struct {
 }
 
 func newCluster(config Config) (*cluster, error) {
-	// Check the whole list first: other errors quote an endpoint, and a password can contain a
-	// comma.
-	if strings.ContainsAny(config.Endpoints, secretMarkers) {
-		return nil, errSecretInEndpoint
+	endpoints, err := parseEndpoints(config)
+	if err != nil {
+		return nil, err
 	}
 	token, err := newToken(config)
 	if err != nil {
 		return nil, err
 	}
 	c := &cluster{token: token, logger: config.Logger}
-	for endpoint := range strings.SplitSeq(cmp.Or(config.Endpoints, defaultEndpoints), ",") {
-		endpoint, err := withScheme(clean(endpoint), config)
-		if err != nil {
-			return nil, err
-		}
-		n, err := newNode(endpoint, config.TLS)
-		if err != nil {
-			return nil, err
-		}
-		c.nodes = append(c.nodes, n)
+	for _, endpoint := range endpoints {
+		c.nodes = append(c.nodes, newNode(endpoint, config.TLS))
 	}
 	c.preferred = c.nodes[0]
 	return c, nil
-}
-
-// withScheme adds the default scheme to an endpoint of the form HOST:PORT. It fails if the access
-// token would then leave the host unencrypted.
-func withScheme(endpoint string, config Config) (string, error) {
-	if endpoint == "" || strings.Contains(endpoint, "://") {
-		return endpoint, nil
-	}
-	if config.TLS != nil {
-		return "https://" + endpoint, nil
-	}
-	if (config.Token != "" || config.TokenFile != "") && !isLoopback("http://"+endpoint) {
-		return "", fmt.Errorf("endpoint %[1]s needs a scheme; use https://%[1]s, or http://%[1]s "+
-			"to send the access token unencrypted", endpoint)
-	}
-	return "http://" + endpoint, nil
-}
-
-func isLoopback(endpoint string) bool {
-	parsed, err := url.Parse(endpoint)
-	return err == nil && (strings.EqualFold(parsed.Hostname(), "localhost") ||
-		net.ParseIP(parsed.Hostname()).IsLoopback())
 }
 
 // log returns the logger. It looks up the default logger on each call, because the application can
@@ -178,7 +137,9 @@ func (c *cluster) try(ctx context.Context, r *request, failures failures) (bool,
 	case r.stopsAtQuota && isRefusal && refusal.Limit == "stored_mib":
 		return true, err
 	case ctx.Err() == nil:
-		c.avoid(n)
+		if !hasCode(err, "limit") { // Another node would apply the same limit.
+			c.avoid(n)
+		}
 		// A timeout is uninformative, so it does not replace an earlier error from this node,
 		// except for errForeign, which might no longer be true.
 		if err != errNoResponse || failures[n] == nil || failures[n] == errForeign {

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync/atomic"
 )
 
@@ -37,34 +36,12 @@ func ConfigFromEnv() (Config, error) {
 	if err != nil {
 		return Config{}, fmt.Errorf("lockring: %w", err)
 	}
-	endpoints, err := endpointsFromEnv(tlsConfig)
-	if err != nil {
-		return Config{}, fmt.Errorf("lockring: %w", err)
-	}
 	return Config{
-		Endpoints: endpoints,
+		Endpoints: cmp.Or(getenv("LOCKRING_ENDPOINTS"), defaultEndpoints),
 		Token:     getenv("LOCKRING_TOKEN"),
 		TokenFile: getenv("LOCKRING_TOKEN_FILE"),
 		TLS:       tlsConfig,
 	}, nil
-}
-
-func endpointsFromEnv(tlsConfig *tls.Config) (string, error) {
-	list := cmp.Or(getenv("LOCKRING_ENDPOINTS"), defaultEndpoints)
-	if strings.ContainsAny(list, secretMarkers) {
-		return "", errSecretInEndpoint
-	}
-	endpoints := strings.Fields(strings.ReplaceAll(list, ",", " "))
-	if len(endpoints) == 0 {
-		return "", fmt.Errorf("LOCKRING_ENDPOINTS must list at least one endpoint, got %q", list)
-	}
-	for _, url := range endpoints {
-		if tlsConfig != nil && strings.HasPrefix(url, "http://") {
-			return "", fmt.Errorf("endpoint %s is not encrypted, but TLS is configured; use "+
-				"https://", url)
-		}
-	}
-	return strings.Join(endpoints, ","), nil
 }
 
 // tlsFromEnv builds the TLS configuration from the environment. It returns nil if none of the TLS

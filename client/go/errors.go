@@ -69,6 +69,7 @@ type Error struct {
 	RetryAfterMS int64 `json:"retry_after_ms"`
 
 	isWithoutEffect bool   // whether the attempt is known to have had no effect
+	isBroken        bool   // whether an operator broke a lease of the session that is gone
 	version         uint64 // the checkpoint's current version, if Code is "version_stale"
 }
 

@@ -140,17 +140,20 @@ func (l *Lock) Revocation() Revocation {
 }
 
 // Unlock releases the lock. Call it even if the lock has been lost. During an outage, Unlock waits
-// for up to the TTL and then fails with [ErrUnavailable].
+// for the TTL, but at least 10 s, and then fails with [ErrUnavailable].
+//
+// Unlock first completes the calls of [Lock.Save] that are waiting. If the newest one fails, Unlock
+// still releases the lock, and returns that error.
 //
 // The error matches [ErrLost] if the lease had already ended, which means that another client may
-// have held the lock in the meantime. After any other error, the lease ends no later than when its
-// TTL expires.
+// have held the lock in the meantime, or if the cluster no longer knows how the lease ended. After
+// any other error, the lease ends no later than when its TTL expires.
 func (l *Lock) Unlock() error { return l.release(noPeriod) }
 
 // Complete releases the lock after a successful run of a job that must run only once per period. It
 // is like [Lock.Unlock], except that no client can acquire the lock again until period has passed
-// since the lock was granted. Unless the period is between 1 ms and 366 days, Complete unlocks
-// the lock without a period, and fails.
+// since the lock was granted. If the period is not between 1 ms and 366 days, or if a waiting save
+// fails, Complete unlocks the lock without a period, and fails.
 //
 // If the job has failed, call Unlock instead, so that the job can be retried.
 func (l *Lock) Complete(period time.Duration) error {
@@ -167,9 +170,9 @@ func (l *Lock) release(period time.Duration) error {
 	isFirst := s.close(ErrUnlocked, period)
 	err := context.Cause(s.held)
 	if isFirst && err == ErrUnlocked {
-		// This is the result if the cluster serves no request for a TTL before the release ends.
+		// This is the result if the cluster serves no request for too long before the release ends.
 		err = ErrUnavailable
-		if s.client.cluster.await(s.closing.done, s.ttl) {
+		if s.client.cluster.await(s.closing.done, max(s.ttl, retryTimeout)) {
 			err = s.closing.err
 		}
 	} else if isFirst && s.client.active.Err() != nil {

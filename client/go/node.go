@@ -14,7 +14,6 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
-	"net/url"
 	"strings"
 	"sync"
 	"time"
@@ -27,6 +26,8 @@ const (
 	// probeInterval is how often the client checks that a node is responsive while a request is
 	// waiting there for a lock.
 	probeInterval = time.Second
+	// A stream fails if it is silent for this long. Nodes send a heartbeat comment every second.
+	streamSilenceMax = 4 * time.Second
 	// A node confirms after at most confirmWindow that a request has joined a lock's queue.
 	confirmWindow     = time.Second
 	confirmPreference = "respond-async, wait=1"
@@ -60,17 +61,11 @@ type node struct {
 	probeResult error
 }
 
-func newNode(endpoint string, config *tls.Config) (*node, error) {
-	endpoint = strings.TrimRight(strings.TrimSpace(endpoint), "/")
-	parsed, err := url.Parse(endpoint)
-	if err != nil || parsed.Hostname() == "" ||
-		(parsed.Scheme != "http" && parsed.Scheme != "https") {
-		return nil, fmt.Errorf("endpoint must be http[s]://HOST[:PORT][/PATH], got %q", endpoint)
-	}
+func newNode(endpoint endpoint, config *tls.Config) *node {
 	if config = config.Clone(); config != nil {
 		config.NextProtos = nil // Disable HTTP/2, where a retry would reuse the same connection.
 	}
-	d := &dialer{host: parsed.Hostname(), lookupHost: net.DefaultResolver.LookupHost}
+	d := &dialer{host: endpoint.host, lookupHost: net.DefaultResolver.LookupHost}
 	d.lookUp() // Resolve the name now, so that a failover does not wait for DNS.
 	transport := func(connectionsMax int) *http.Transport {
 		return &http.Transport{
@@ -83,9 +78,9 @@ func newNode(endpoint string, config *tls.Config) (*node, error) {
 		}
 	}
 	return &node{
-		url: endpoint, requests: transport(0), renewals: transport(0),
+		url: endpoint.url, requests: transport(0), renewals: transport(0),
 		others: transport(otherConnectionsMax),
-	}, nil
+	}
 }
 
 // closeIdle closes the node's idle connections after a connection has failed. Behind a load
@@ -148,7 +143,7 @@ func (r *request) timeout() time.Duration {
 		// renewal stays open this long because a late response is still useful.
 		return 30 * time.Second
 	case kindStream:
-		return 4 * time.Second // Nodes send a heartbeat comment every second.
+		return streamSilenceMax
 	}
 	return attemptTimeout
 }
@@ -282,13 +277,15 @@ func (r *request) decode(status int, content []byte) error {
 	if status >= 300 {
 		var refusal struct {
 			Error
-			Certainty string
-			Version   uint64
+			Certainty   string
+			Version     uint64
+			BrokenFence *uint64 `json:"broken_fence"`
 		}
 		if err := json.Unmarshal(content, &refusal); err != nil {
 			return err
 		}
 		refusal.isWithoutEffect = refusal.Certainty == "no_effect"
+		refusal.isBroken = refusal.BrokenFence != nil
 		refusal.version = refusal.Version
 		return &refusal.Error
 	}

@@ -30,6 +30,10 @@ const (
 	renewalBackoffDivisor = 24
 	// A renewal attempt times out after at most TTL/renewalTimeoutDivisor.
 	renewalTimeoutDivisor = 6
+	// A session is due after TTL/renewalDueDivisor. After TTL/renewalJoinsDivisor, it is renewed
+	// early if another session is due, so that both share one request.
+	renewalDueDivisor   = 3
+	renewalJoinsDivisor = 6
 )
 
 // A renewer renews the sessions of a client. Renewals are isolated from the client's other work,
@@ -67,16 +71,14 @@ type schedule struct {
 }
 
 // succeeded schedules the next renewal after a successful request that was sent at the given time.
-// The session is due after a third of its TTL. After a sixth, the session is renewed early if
-// another session is due, so that both share one request.
 func (s *schedule) succeeded(sent time.Duration) {
 	s.renewed = max(s.renewed, sent)
 	s.hasFailed = false
 	// Leave the schedule to the latest attempt. If a late request caused both a retry and the next
 	// renewal, the requests to a slow cluster would multiply.
 	if sent >= s.attempted {
-		s.batchFrom = s.renewed + s.ttl/6
-		s.due = s.renewed + s.ttl/3
+		s.batchFrom = s.renewed + s.ttl/renewalJoinsDivisor
+		s.due = s.renewed + s.ttl/renewalDueDivisor
 	}
 }
 
@@ -99,7 +101,7 @@ func (r *renewer) add(s *session, sent time.Duration) {
 	defer r.mu.Unlock()
 	r.schedules[s] = entry
 	r.wakeBy(entry.due)
-	context.AfterFunc(s.held, func() {
+	context.AfterFunc(s.live, func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		delete(r.schedules, s)
@@ -130,7 +132,7 @@ func (r *renewer) round() {
 	for s, entry := range r.schedules {
 		// A session that has passed its local deadline is lost for good, even if it is still
 		// waiting for its lock.
-		if s.check() != nil {
+		if s.check() != nil && s.live.Err() != nil {
 			delete(r.schedules, s)
 		} else if entry.batchFrom <= started {
 			sessions = append(sessions, s)
@@ -239,7 +241,7 @@ func (r *renewer) attempt(n *node, sessions []*session, timeout time.Duration, h
 		for _, other := range nodes {
 			other.renewals.CloseIdleConnections()
 		}
-		isLive := func(s *session) bool { return s.held.Err() == nil }
+		isLive := func(s *session) bool { return s.live.Err() == nil }
 		var cancels []context.CancelFunc
 		for i := 1; i <= hedges && ctx.Err() == nil && slices.ContainsFunc(sessions, isLive); i++ {
 			copyCtx, cancel := context.WithCancel(ctx)

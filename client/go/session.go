@@ -63,8 +63,12 @@ const (
 type sessionSignals struct {
 	// held is canceled when the locks are lost or released. Its cause is the reason, and never
 	// changes.
-	held context.Context
-	end  context.CancelCauseFunc
+	held    context.Context
+	endHeld context.CancelCauseFunc
+	// live is canceled together with held, except that a release first completes the writes of
+	// checkpoints. The session is renewed until then.
+	live    context.Context
+	endLive context.CancelCauseFunc
 	// Closed when an operator has revoked a lease.
 	revoked chan struct{}
 }
@@ -87,8 +91,8 @@ type sessionState struct {
 	indexes map[string]int
 	// The checkpoints that a grant has included or that the holder has written, or nil.
 	checkpoints map[string]*checkpoint
-	// Non-nil while a release with a checkpoint is in progress, and closed when that has ended.
-	lastWrite chan struct{}
+	// Whether a release with a checkpoint is in progress.
+	hasLastWrite bool
 	// The lock that a request is waiting for, if any, and the function that cancels that request.
 	// For LockAny, this is the first lock of the list.
 	awaited string
@@ -174,7 +178,8 @@ func newSession(c *Client, id string, settings settings, expires time.Duration) 
 			hardDeadline: forever,
 		},
 	}
-	s.held, s.end = context.WithCancelCause(context.Background())
+	s.held, s.endHeld = context.WithCancelCause(context.Background())
+	s.live, s.endLive = context.WithCancelCause(context.Background())
 	s.state.timer = time.AfterFunc(forever, s.onTimer)
 	return s
 }
@@ -223,13 +228,29 @@ func (s *session) onTimer() {
 	s.setTimer()
 }
 
+// end makes the leases invalid, and stops their renewals and writes.
+func (s *session) end(cause error) {
+	s.endHeld(cause)
+	s.endLive(cause)
+}
+
+// lose ends the session because of a deadline or a renewal. Once a release has been called, neither
+// is a loss, because only the response to the release decides. s.state.mu must be held.
+func (s *session) lose(cause error) {
+	if s.state.hasLastWrite {
+		s.endHeld(ErrUnlocked)
+	} else if s.held.Err() == nil {
+		s.end(cause)
+	}
+}
+
 // endIfExpired cancels s.held if the local deadline or the hard deadline has passed. s.state.mu
 // must be held.
 func (s *session) endIfExpired() {
 	if at := now(); s.state.hardDeadline <= min(at, s.state.expires) {
-		s.end(s.state.hardDeadlineCause)
+		s.lose(s.state.hardDeadlineCause)
 	} else if s.state.expires <= at && s.kind != memberSession {
-		s.end(errExpired)
+		s.lose(errExpired)
 	}
 }
 
@@ -334,11 +355,11 @@ func (s *session) renewed(sent time.Duration, response renewal) {
 
 	switch {
 	case response.Cause == errEndedByOperator.Cause:
-		s.end(fmt.Errorf("%w: %w", ErrLost, errEndedByOperator))
+		s.lose(fmt.Errorf("%w: %w", ErrLost, errEndedByOperator))
 	case response.Cause != "":
-		s.end(fmt.Errorf("%w: the session ended: %s", ErrLost, response.Cause))
-	case len(response.Missing) > 0 && s.state.lastWrite == nil:
-		s.end(errBroken)
+		s.lose(fmt.Errorf("%w: the session ended: %s", ErrLost, response.Cause))
+	case len(response.Missing) > 0 && !s.state.hasLastWrite:
+		s.lose(errBroken)
 	default:
 		s.state.expires = max(s.state.expires, localDeadline(sent, response.ExpiresInMS))
 		it := response.Granted
@@ -356,17 +377,18 @@ func (s *session) loseIfHeld() bool {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 	s.endIfExpired()
-	if s.state.label == "" || s.state.isClosing || s.state.lastWrite != nil {
-		s.end(ErrClosed)
+	if s.state.label == "" || s.state.isClosing || s.state.hasLastWrite {
+		s.endHeld(ErrClosed)
 		return false
 	}
 	s.end(errLostByClose)
 	return true
 }
 
-// close asynchronously releases the session's locks and cancels its queued requests. If period > 0,
-// the locks cannot be acquired again until period has passed since they were granted (once_per_ms).
-// close is idempotent; it reports whether this was the first call.
+// close asynchronously completes the saves that are waiting, and then releases the session's locks
+// and cancels its queued requests. If period > 0 and the saves succeed, the locks cannot be
+// acquired again until period has passed since they were granted (once_per_ms). close is
+// idempotent; it reports whether this was the first call.
 func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 	s.closing.once.Do(func() {
 		isFirst = true
@@ -374,17 +396,14 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		defer s.state.mu.Unlock()
 		s.state.isClosing = true
 		s.endIfExpired()
-		s.end(cause)
+		s.endHeld(cause)
 		s.state.timer.Stop()
 
 		fences := maps.Clone(s.state.fences)
+		saves := s.waitingSaves()
 		// s.held keeps its first cause, so a different cause means that the session had already
 		// ended.
 		isLost := context.Cause(s.held) != cause
-		lastWrite := s.state.lastWrite
-		if isLost || lastWrite != nil {
-			fences = nil
-		}
 		query := ""
 		if isLost && s.state.label != "" {
 			// Without this parameter, the cluster would treat the loss as a normal release and skip
@@ -393,16 +412,16 @@ func (s *session) close(cause error, period time.Duration) (isFirst bool) {
 		}
 
 		go func() {
-			if lastWrite != nil {
-				<-lastWrite // Deleting the session first would lose the checkpoint.
-			}
+			err := saves.await(context.Background())
+			s.endLive(cause)
 			// Deleting the session also releases its locks, but cannot start a period.
-			if period > 0 {
-				s.closing.err = s.complete(fences, period)
-				_ = s.delete(0, query) // The result of the release is the one to report.
+			if period > 0 && !isLost && err == nil {
+				err = s.complete(fences, period)
+				_ = s.delete(query) // The result of the release is the one to report.
 			} else if s.mayExist.Load() {
-				s.closing.err = s.delete(len(fences), query)
+				err = errors.Join(err, s.delete(query))
 			}
+			s.closing.err = err
 			if s.isOpen.Load() {
 				s.state.removeFromLivenessFile()
 			}
@@ -426,18 +445,20 @@ func (s *session) complete(fences map[string]uint64, period time.Duration) (resu
 	return result
 }
 
-// delete closes the session in the cluster. It returns errBroken if the cluster released fewer
-// leases than the given number.
-func (s *session) delete(leases int, query string) error {
-	var ended struct {
-		Released int `json:"released_total"`
+// delete closes the session in the cluster. The error matches ErrLost unless the cluster confirms
+// that no lease was taken away. A session that has expired or was closed is no loss: its leases
+// were valid when the release was called, and the protected work had finished by then.
+func (s *session) delete(query string) error {
+	var closed struct {
+		BrokenFence *uint64 `json:"broken_fence"`
 	}
-	err := s.sendRelease("DELETE", "/v1/sessions/"+s.id+query, nil, &ended)
+	err := s.sendRelease("DELETE", "/v1/sessions/"+s.id+query, nil, &closed)
+	refusal, isRefusal := err.(*Error)
 	switch {
-	case endedDuringRelease(err):
-		return nil
-	case err == nil && ended.Released < leases:
+	case closed.BrokenFence != nil, isRefusal && refusal.isBroken:
 		return errBroken
+	case hasCode(err, "session_gone") && (refusal.Cause == "expired" || refusal.Cause == "closed"):
+		return nil
 	}
 	return err
 }
@@ -446,12 +467,4 @@ func (s *session) sendRelease(method, path string, body, result any) error {
 	return s.client.cluster.call(context.Background(), &request{
 		method: method, path: path, body: body, result: result, retryTimeout: s.ttl + retryTimeout,
 	})
-}
-
-// endedDuringRelease reports whether a release failed because the session expired or was closed
-// while the release was in flight. The protected work had finished by then, so the lock was not
-// lost during the work.
-func endedDuringRelease(err error) bool {
-	var refusal *Error
-	return errors.As(err, &refusal) && (refusal.Cause == "expired" || refusal.Cause == "closed")
 }

@@ -14,6 +14,8 @@ const (
 	forever = 100 * 365 * 24 * time.Hour
 	// Timers stop while the host is suspended, so long waits check the clock at least this often.
 	clockCheckInterval = 5 * time.Second
+	// See localDeadline.
+	slewAllowanceMax = 10 * time.Second
 
 	backoffMin = 20 * time.Millisecond
 	backoffMax = 500 * time.Millisecond
@@ -52,12 +54,14 @@ func mergeCancel(parent, other context.Context) (context.Context, context.Cancel
 	}
 }
 
-// localDeadline converts a TTL from a response into a deadline on the local clock. It counts from
-// when the request was sent, which is before the cluster started counting, and subtracts 1% for
-// clock drift. The client therefore stops using a lock before the cluster can grant it to another
-// client.
-func localDeadline(sent time.Duration, ttlMS int64) time.Duration {
-	return sent + time.Duration(ttlMS)*time.Millisecond/100*99
+// localDeadline converts a remaining time from a response into a deadline on the local clock. It
+// counts from when the request was sent, which is before the cluster started counting, and
+// subtracts an allowance for a slow clock: 1% for drift, and 9% up to slewAllowanceMax for a time
+// daemon that slews the clock. The client therefore stops using a lock before the cluster can grant
+// it to another client.
+func localDeadline(sent time.Duration, remainingMS int64) time.Duration {
+	remaining := time.Duration(remainingMS) * time.Millisecond
+	return sent + remaining - remaining/100 - min(remaining/100*9, slewAllowanceMax)
 }
 
 // milliseconds converts d to milliseconds. It rounds up, because the cluster treats 0 as "none" or
