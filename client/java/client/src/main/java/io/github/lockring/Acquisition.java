@@ -3,6 +3,7 @@ package io.github.lockring;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.DAYS;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
@@ -38,6 +39,12 @@ final class Acquisition {
    */
   private static final long RECHECK_INTERVAL = SECONDS.toNanos(25);
 
+  /** The hold time is refreshed if its grant took at least this fraction of it to arrive. */
+  static final int HOLD_REFRESH_DIVISOR = 100;
+
+  /** How long a call that has acquired only some of its locks waits for their release. */
+  private static final long UNDO_TIMEOUT = SECONDS.toNanos(1);
+
   /**
    * The session that holds the locks, or empty if the locks were not free within the wait time.
    * Cancelling or failing this future undoes the acquisition.
@@ -57,6 +64,7 @@ final class Acquisition {
   private volatile RefusedException lastRefusal;
 
   private int restarts;
+  private boolean hasOutlastedHold;
 
   Acquisition(Cluster cluster, Sessions sessions, LockRequest request, Duration ttl, long wait) {
     this.cluster = cluster;
@@ -127,8 +135,15 @@ final class Acquisition {
     } else if (waitLeft() > 0) {
       waitLonger.run();
     } else {
-      sessions.discard(session);
-      result.complete(Optional.empty());
+      var closed = sessions.discard(session);
+      Runnable giveUp = () -> result.complete(Optional.empty());
+      if (session.fences().isEmpty()) {
+        giveUp.run();
+      } else {
+        // The caller may next ask for one of the locks that it still holds, or exit.
+        closed.whenComplete((response, error) -> giveUp.run());
+        Threads.unlessDone(result, UNDO_TIMEOUT, giveUp);
+      }
     }
   }
 
@@ -213,17 +228,25 @@ final class Acquisition {
   }
 
   /**
-   * Resends a granted request if waiting for the grant used up more than 1% of the maximum hold
-   * time. The client counts the hold time from when it sent the request, so time spent in the queue
-   * would shorten the lease. The cluster responds to the duplicate immediately, with the time that
-   * remains.
+   * Resends a granted request if the grant was slow to arrive. The client counts the hold time from
+   * when it sent the request, so time spent in the queue would shorten the lease. The cluster
+   * responds to the duplicate immediately, with the time that remains. The first grant stays in
+   * effect unless the cluster responds that the lease has ended.
    */
   private CompletableFuture<Response> withFullHoldTime(Request http, Response grant) {
-    long tookMillis = NANOSECONDS.toMillis(Clock.now() - grant.sent());
     var hold = Response.optional(grant.body(), "hold_ends_in_ms");
-    return hold.isPresent() && tookMillis > hold.get().getAsLong() / 100
-        ? session.whileValid(call(http).start())
-        : completedFuture(grant);
+    long took = Clock.now() - grant.sent();
+    if (hold.isEmpty()
+        || took < MILLISECONDS.toNanos(hold.get().getAsLong()) / HOLD_REFRESH_DIVISOR) {
+      return completedFuture(grant);
+    }
+    return session
+        .whileValid(new Call(cluster, http, 0).start())
+        .exceptionallyCompose(
+            error ->
+                RefusedException.hasCode(error, "lease_ended", "session_gone") || !session.isValid()
+                    ? failedFuture(error)
+                    : completedFuture(grant));
   }
 
   private Call call(Request http) {
@@ -233,6 +256,8 @@ final class Acquisition {
   private void finish() {
     if (session.isValid()) {
       result.complete(Optional.of(session));
+    } else if (Session.MAX_HOLD_REACHED.equals(session.loss())) {
+      restartAfterEndOfLease(session.loss());
     } else {
       restart(session.loss());
     }
@@ -253,10 +278,26 @@ final class Acquisition {
     if (error instanceof CancellationException) {
       // Session.whileValid cancels the current step when the session is lost.
       restart(session.loss());
+    } else if (RefusedException.hasCode(error, "lease_ended")) {
+      restartAfterEndOfLease(error.getMessage());
     } else if (error instanceof RefusedException e && e.hasEnded()) {
       restart(e.getMessage());
     } else {
       result.completeExceptionally(error);
+    }
+  }
+
+  /** Starts over, but only once if the maximum hold time seems shorter than a round trip. */
+  private void restartAfterEndOfLease(String reason) {
+    // With multiple locks, the hold time can also run out during the wait for a later one.
+    if (hasOutlastedHold && request.hasMaxHold() && (request.isAny || names.size() == 1)) {
+      String message =
+          "the lease on %s ended twice before its grant arrived; the maximum hold time is too"
+              + " short, so increase withMaxHold";
+      result.completeExceptionally(new UnavailableException(message.formatted(request)));
+    } else {
+      hasOutlastedHold = true;
+      restart(reason);
     }
   }
 

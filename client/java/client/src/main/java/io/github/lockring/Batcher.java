@@ -16,19 +16,19 @@ import java.util.concurrent.CompletableFuture;
  */
 final class Batcher {
   /** How many requests are in flight on their own before batching starts. */
-  private static final int UNBATCHED_MAX = 8;
+  static final int UNBATCHED_MAX = 8;
 
   /** How many batches are in flight before requests accumulate for the next one. */
-  private static final int BATCHES_MAX = 4;
+  static final int BATCHES_MAX = 4;
 
   /**
    * With a distant cluster, a request could wait a whole round trip for a batch to return. After
    * this time, the queued requests therefore get an extra batch, up to {@link #WITH_EXTRA_MAX} in
    * flight. A full queue gets none, because the cluster is then the bottleneck.
    */
-  private static final long EXTRA_DELAY = MILLISECONDS.toNanos(6);
+  static final long EXTRA_DELAY = MILLISECONDS.toNanos(6);
 
-  private static final int WITH_EXTRA_MAX = 16;
+  static final int WITH_EXTRA_MAX = 16;
 
   // These limits keep a batch within those of the cluster. A larger request is sent on its own.
   private static final int ENTRIES_MAX = 256;

@@ -92,7 +92,7 @@ final class Call {
     return result;
   }
 
-  /** Starts a request that continues while the client is closing. */
+  /** Starts a release or a save, which continues while the client is closing. */
   CompletableFuture<Response> startRelease() {
     isRelease = true;
     return start();

@@ -2,9 +2,13 @@ package io.github.lockring;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import com.google.gson.JsonObject;
+import java.util.LinkedHashSet;
+import java.util.List;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 
@@ -13,11 +17,24 @@ import java.util.function.Function;
  * docs/internals/client-specification.md}.
  */
 final class Checkpoint {
-  private static final int TEXT_BYTES_MAX = 4_096;
+  static final int TEXT_BYTES_MAX = 4_096;
 
-  /** Admits one write at a time, in the order of the calls. */
-  private final Limiter turns = new Limiter(1);
+  /**
+   * A call that waits until its text, or a newer one, has been written. Cancelling {@code result}
+   * abandons the call.
+   *
+   * @param text null to delete the checkpoint
+   * @param send starts the request that carries the change
+   */
+  record Save(
+      String text,
+      Function<JsonObject, CompletableFuture<Response>> send,
+      CompletableFuture<Void> result) {}
 
+  /** The calls that have not ended, oldest first. */
+  private final Set<Save> waiting = new LinkedHashSet<>();
+
+  private boolean isWriting;
   private volatile String text;
   private volatile long version;
 
@@ -46,52 +63,95 @@ final class Checkpoint {
   }
 
   /**
-   * Stores {@code next}, or deletes the checkpoint if that is null, after all earlier writes have
-   * ended. {@code send} starts the request that carries the change. A write that fails or is
-   * cancelled may still arrive, but names a version that the next write replaces.
+   * Adds a call. One write is in flight at a time. When it has ended, the next write carries the
+   * text of the newest call that is still waiting, and completes all calls that were waiting.
    */
-  CompletableFuture<Void> write(
-      String next, Function<JsonObject, CompletableFuture<Response>> send) {
-    var result = new CompletableFuture<Void>();
-    // The timer thread starts the write, so that passing the turn on cannot recurse.
-    turns.acquire().thenRun(() -> Threads.after(0, () -> attempt(next, send, result)));
-    return result;
+  synchronized void enqueue(Save save) {
+    waiting.add(save);
+    save.result().whenComplete((done, error) -> remove(save));
+    if (!isWriting) {
+      isWriting = true;
+      scheduleWrite();
+    }
   }
 
-  private void attempt(
-      String next,
-      Function<JsonObject, CompletableFuture<Response>> send,
-      CompletableFuture<Void> result) {
-    if (result.isDone()) {
-      turns.release();
+  /** Returns the calls that have not ended, oldest first. */
+  synchronized List<Save> waiting() {
+    return waiting.stream().filter(save -> !save.result().isDone()).toList();
+  }
+
+  /**
+   * Returns the result of the newest call that is waiting now and that its caller does not abandon.
+   * Without such a call, the future succeeds.
+   */
+  CompletableFuture<Void> newestResult() {
+    var calls = waiting();
+    return allEnded(calls)
+        .thenCompose(
+            done ->
+                calls.reversed().stream()
+                    .map(Save::result)
+                    .filter(result -> !result.isCancelled())
+                    .findFirst()
+                    .orElseGet(() -> completedFuture(null)));
+  }
+
+  private static CompletableFuture<Void> allEnded(List<Save> calls) {
+    return Futures.allOf(calls.stream().map(Save::result)).exceptionally(error -> null);
+  }
+
+  private synchronized void remove(Save save) {
+    waiting.remove(save);
+  }
+
+  /** The timer thread starts each write, so that one write after the other cannot recurse. */
+  private void scheduleWrite() {
+    Threads.after(0, () -> write(nextCalls()));
+  }
+
+  private synchronized List<Save> nextCalls() {
+    var calls = waiting();
+    isWriting = !calls.isEmpty();
+    return calls;
+  }
+
+  /**
+   * Stores the text of the newest call, and gives up when none of the calls is waiting. A write
+   * that fails or is given up may still arrive, but names a version that the next write replaces.
+   */
+  private void write(List<Save> calls) {
+    if (calls.isEmpty()) {
       return;
     }
 
+    var newest = calls.getLast();
     var change = new JsonObject();
     change.addProperty("version", version);
-    if (next == null) {
+    if (newest.text() == null) {
       change.addProperty("delete", true);
     } else {
-      change.addProperty("text", next);
+      change.addProperty("text", newest.text());
     }
-    var sent = send.apply(change);
-    result.whenComplete((done, error) -> sent.cancel(false));
+    var sent = newest.send().apply(change);
+    var ended = allEnded(calls);
+    ended.thenRun(() -> sent.cancel(false));
     sent.thenAccept(
             response -> {
               // The response to a release has no version.
               Response.optional(response.body(), "version")
                   .ifPresent(it -> version = it.getAsLong());
-              text = next;
+              text = newest.text();
             })
         .whenComplete(
             (done, error) -> {
               if (Futures.cause(error) instanceof RefusedException e
-                  && e.code().equals("version_stale")) {
+                  && e.code().equals("version_stale")
+                  && !ended.isDone()) {
                 version = e.version;
-                attempt(next, send, result);
+                write(calls);
               } else {
-                turns.release();
-                Futures.settle(result, null, error);
+                calls.forEach(save -> Futures.settle(save.result(), null, error));
+                scheduleWrite();
               }
             });
   }

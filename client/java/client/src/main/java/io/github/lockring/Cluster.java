@@ -139,7 +139,7 @@ final class Cluster {
     return isDisconnected;
   }
 
-  /** Makes all subsequent requests fail, except for releases. */
+  /** Makes all subsequent requests fail, except for releases and saves. */
   void close() {
     isClosed = true;
   }

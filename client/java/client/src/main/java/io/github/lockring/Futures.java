@@ -3,6 +3,7 @@ package io.github.lockring;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
+import java.util.stream.Stream;
 
 /** Helpers for implementing blocking methods on top of futures. */
 final class Futures {
@@ -27,6 +28,11 @@ final class Futures {
     } catch (CompletionException e) {
       throw forCaller(e.getCause());
     }
+  }
+
+  /** Completes when all futures have, and fails if one of them has failed. */
+  static CompletableFuture<Void> allOf(Stream<? extends CompletableFuture<?>> futures) {
+    return CompletableFuture.allOf(futures.toArray(CompletableFuture<?>[]::new));
   }
 
   /** Unwraps the {@link CompletionException} that a dependent stage adds. Accepts null. */

@@ -20,7 +20,7 @@ public final class LeaderObserver {
    * The interval at which the lock is polled if no event arrives. Because of this polling, a failed
    * event stream only delays the detection of a change.
    */
-  private static final long READ_INTERVAL = SECONDS.toNanos(4);
+  static final long READ_INTERVAL = SECONDS.toNanos(4);
 
   /**
    * The leader of an election, which is the holder of the election's lock.

@@ -9,7 +9,9 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.OptionalInt;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
@@ -67,7 +69,6 @@ public final class Lease implements AutoCloseable {
   private final CompletableFuture<Revocation> revoked;
   private final Interrupter interrupter = new Interrupter();
   private final AtomicBoolean isClosed = new AtomicBoolean();
-  private final AtomicBoolean isReleasing = new AtomicBoolean();
 
   Lease(Sessions sessions, Session session, LockRequest requested) {
     this.sessions = sessions;
@@ -165,9 +166,12 @@ public final class Lease implements AutoCloseable {
   }
 
   /**
-   * Stores a checkpoint for the next holder of the lock, and returns once it is durable. After an
-   * {@link UnavailableException} or an interrupt, the text may or may not have been saved, but it
-   * never overwrites a later one.
+   * Stores a checkpoint for the next holder of the lock, and returns once it is durable. After a
+   * {@link LockLostException}, an {@link UnavailableException} or an interrupt, the text may or may
+   * not have been saved, but it never overwrites a later one.
+   *
+   * <p>If multiple calls are waiting, only the newest text is written, and all of them get its
+   * result. Closing the lease or its client first completes the calls that are waiting.
    *
    * @param text up to 4,096 bytes of UTF-8 without NUL
    * @throws LockLostException if the lease has ended
@@ -209,7 +213,7 @@ public final class Lease implements AutoCloseable {
   /**
    * Like {@link #save(String)} followed by {@link #close}, but in one commit, and even if the
    * calling thread is interrupted. Finish the work first, because the next holder can start before
-   * this method returns.
+   * this method returns. The text replaces those of the saves that are waiting.
    *
    * <p>If the text is refused, the lease stays open. If the outcome is unknown, it is closed.
    */
@@ -217,24 +221,21 @@ public final class Lease implements AutoCloseable {
     Checkpoint.check(text);
     String name = name();
     checkExclusive();
-    if (!isValid()) {
-      close();
-      throw ended();
-    }
-    if (!isReleasing.compareAndSet(false, true)) {
-      throw closed();
-    }
 
     try {
       Futures.join(sessions.releaseWith(session, name, fence(), text));
-    } catch (RefusedException e) {
-      throw e.hasEnded() ? ended() : e;
-    } finally {
+    } catch (CancellationException e) {
       if (!isValid()) {
-        isClosed.set(true);
+        close();
       }
-      isReleasing.set(false);
+      throw ended();
+    } catch (LockringException e) {
+      if (!isValid() && !isClosed.getAndSet(true)) {
+        release(Duration.ZERO); // The lease may have ended just after the refusal.
+      }
+      throw forSave(e);
     }
+    isClosed.set(true);
   }
 
   /** Starts a save, whose future {@code executor} completes. */
@@ -246,10 +247,24 @@ public final class Lease implements AutoCloseable {
     saved
         .whenComplete((done, error) -> session.loseIfEnded(error))
         .whenCompleteAsync(
-            (done, error) ->
-                Futures.settle(result, null, error == null || isValid() ? error : ended()),
+            (done, error) -> Futures.settle(result, null, error == null ? null : forSave(error)),
             executor);
     return result;
+  }
+
+  /** Returns the exception that the application gets for a failed save. */
+  private RuntimeException forSave(Throwable error) {
+    return switch (Futures.cause(error)) {
+      case CancellationException _, LockLostException _ -> ended();
+      case RefusedException e when e.hasEnded() -> lostBefore("the checkpoint was saved");
+      case RuntimeException e -> e;
+      case Throwable e -> new CompletionException(e);
+    };
+  }
+
+  private LockLostException lostBefore(String event) {
+    String reason = Objects.requireNonNullElse(session.loss(), "the lease ended before " + event);
+    return new LockLostException(describeLoss(request, reason));
   }
 
   private void checkExclusive() {
@@ -360,8 +375,8 @@ public final class Lease implements AutoCloseable {
    * <p>If the job fails, call {@link #close} instead, so that another process can retry the job.
    *
    * @param period the length of the period, from 1 ms to 366 days
-   * @throws LockringException if the lease was lost, or if the cluster did not acknowledge the
-   *     period within 10 s; the job may then run again
+   * @throws LockringException if the lease was lost, if the newest waiting save failed, or if the
+   *     cluster did not acknowledge the period within 10 s; the job may then run again
    * @throws IllegalArgumentException if the period is invalid; the lease is closed without one
    * @throws IllegalStateException if the lease is closed
    */
@@ -376,7 +391,8 @@ public final class Lease implements AutoCloseable {
     if (isClosed.getAndSet(true)) {
       throw closed();
     }
-    var released = release(period);
+    var release = release(period);
+    var released = confirmation(release);
     String late =
         "timed out waiting for the cluster to acknowledge the period of "
             + request
@@ -385,18 +401,20 @@ public final class Lease implements AutoCloseable {
         released,
         Call.RETRY_TIMEOUT,
         () -> released.completeExceptionally(new UnavailableException(late)));
-    Futures.join(released);
+    Futures.join(released.thenRun(() -> checkSaved(release)));
   }
 
   /**
    * Releases the lock, even if the calling thread is interrupted. This method is idempotent.
    *
-   * <p>An outage does not cause an exception, because the lock was held for the duration of the
-   * work. During an outage, this method returns after 10 s, and the client keeps retrying in the
-   * background until the lease expires.
+   * <p>An outage alone does not cause an exception, because the lock was held for the duration of
+   * the work. During an outage, this method logs a warning and returns after 10 s, and the client
+   * keeps retrying in the background until the lease expires.
    *
    * @throws LockLostException if the lease had already ended, which means that the work was not
-   *     protected for its whole duration
+   *     protected for its whole duration, or if the cluster no longer knows how the lease ended
+   * @throws LockringException if the newest waiting save, which this method completes first, has
+   *     failed; the lock is still released
    */
   @Override
   public void close() {
@@ -418,37 +436,57 @@ public final class Lease implements AutoCloseable {
     if (isClosed.getAndSet(true)) {
       return completedFuture(null);
     }
-    var closed =
-        release(Duration.ZERO)
-            .exceptionally(
-                error -> {
-                  if (Futures.cause(error) instanceof LockLostException e) {
-                    throw e;
-                  }
-                  Threads.warn(
-                      "cannot release "
-                          + request
-                          + "; it may remain held until its TTL expires: "
-                          + Futures.cause(error));
-                  return null;
-                })
-            .copy();
-    Threads.unlessDone(closed, Call.RETRY_TIMEOUT, () -> closed.complete(null));
-    return closed;
+    var release = release(Duration.ZERO);
+    var released = confirmation(release);
+    Threads.unlessDone(
+        released,
+        Call.RETRY_TIMEOUT,
+        () ->
+            released.completeExceptionally(
+                new UnavailableException("timed out waiting for the cluster")));
+    return released
+        .exceptionally(
+            error -> {
+              if (Futures.cause(error) instanceof LockLostException e) {
+                throw e;
+              }
+              Threads.warn(
+                  "cannot release "
+                      + request
+                      + "; it may remain held until its TTL expires: "
+                      + Futures.cause(error));
+              return null;
+            })
+        .thenRun(() -> checkSaved(release));
   }
 
-  private CompletableFuture<Void> release(Duration period) {
-    var released = sessions.release(session, period);
+  private Sessions.Release release(Duration period) {
+    var release = sessions.release(session, period);
     Reference.reachabilityFence(this); // Prevents a false warning about a leaked lease.
-    return released.thenAccept(
-        wasHeld -> {
-          if (!wasHeld) {
-            String reason =
-                Objects.requireNonNullElse(
-                    session.loss(), "the lease ended before it was released");
-            throw new LockLostException(describeLoss(request, reason));
-          }
-        });
+    return release;
+  }
+
+  /** Returns a future that fails unless the cluster confirms that the locks were still held. */
+  private CompletableFuture<Void> confirmation(Sessions.Release release) {
+    return release
+        .wasHeld()
+        .thenAccept(
+            wasHeld -> {
+              if (!wasHeld) {
+                throw lostBefore("it was released");
+              }
+            });
+  }
+
+  /** Throws unless the saves that were waiting for a release have succeeded by now. */
+  private void checkSaved(Sessions.Release release) {
+    if (!release.saved().isDone()) {
+      throw new UnavailableException(
+          "timed out waiting for the cluster to acknowledge the checkpoint of " + request);
+    }
+    if (release.saved().isCompletedExceptionally()) {
+      throw forSave(release.saved().exceptionNow());
+    }
   }
 
   private void throwIfLost(Exception cause) {

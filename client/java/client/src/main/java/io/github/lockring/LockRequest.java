@@ -185,6 +185,10 @@ public final class LockRequest {
     return new LockRequest(names, isAny, mode, lockDelay, ttl, maxHold, value, true);
   }
 
+  boolean hasMaxHold() {
+    return maxHold != null;
+  }
+
   boolean isExclusive() {
     return mode == EXCLUSIVE;
   }

@@ -9,6 +9,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
@@ -17,8 +18,6 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BiFunction;
 import java.util.function.Function;
 import java.util.function.Supplier;
-import java.util.regex.Pattern;
-import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
 /**
@@ -160,12 +159,13 @@ public final class LockringClient implements AutoCloseable {
   }
 
   /**
-   * Cancels all waiting calls, and completes the releases that were requested.
+   * Cancels all calls that wait for a lock, and completes the saves and releases that were
+   * requested. If one of them fails, this method logs a warning.
    *
-   * <p>A lease that is still open is reported to its holder as lost and is no longer renewed. Other
-   * clients can acquire its lock once the lease is closed or expires.
+   * <p>A lease that is still open is then reported to its holder as lost and is no longer renewed.
+   * Other clients can acquire its lock once the lease is closed or expires.
    *
-   * <p>During an outage, this method logs a warning and returns after 10 s without progress. The
+   * <p>This method waits for the cluster for at most 10 s. After that, it logs a warning, and the
    * releases continue in the background.
    */
   @Override
@@ -173,7 +173,7 @@ public final class LockringClient implements AutoCloseable {
     isClosed = true;
     acquisitions.forEach(acquisition -> acquisition.result.completeExceptionally(closed()));
     cluster.close();
-    sessions.close().join();
+    sessions.close();
     Threads.flushLog();
   }
 
@@ -247,12 +247,10 @@ public final class LockringClient implements AutoCloseable {
    * Configures and creates a client. Invalid settings cause an {@link IllegalArgumentException}.
    */
   public static final class Builder {
-    private static final Pattern LOOPBACK =
-        Pattern.compile(
-            "(?i)(localhost|127(\\.(25[0-5]|2[0-4]\\d|1?\\d?\\d)){3}|\\[::1]):\\d+(/.*)?");
+    static final Duration DEFAULT_TTL = Duration.ofSeconds(10);
 
-    private String endpoints = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440";
-    private Duration ttl = Duration.ofSeconds(10);
+    private String endpoints = Endpoints.DEFAULT;
+    private Duration ttl = DEFAULT_TTL;
     private String owner;
     private Token token;
     private Pem pem = new Pem(null, null, null);
@@ -303,8 +301,8 @@ public final class LockringClient implements AutoCloseable {
     }
 
     /**
-     * Sets the endpoints as a comma-separated list of URLs. List all nodes, or a load balancer. The
-     * default is the local cluster of {@code lockring dev}.
+     * Sets the endpoints as a list of URLs, separated by commas or whitespace. List all nodes, or a
+     * load balancer. The default is the local cluster of {@code lockring dev}.
      */
     public Builder endpoints(String endpoints) {
       this.endpoints = requireNonNull(endpoints, "endpoints");
@@ -361,47 +359,14 @@ public final class LockringClient implements AutoCloseable {
 
     /** Creates the client. Connections are opened when they are first needed. */
     public LockringClient build() {
-      // Check the whole list first: other errors quote an endpoint, and a password can contain a
-      // comma.
-      if (endpoints.matches("(?s).*[@?#].*")) {
-        throw new IllegalArgumentException(
-            "endpoint must not contain credentials, a query or a fragment (@, ? or #)");
-      }
       var context = tls == null ? defaultTls() : tls;
-      var nodes =
-          Stream.of(endpoints.split(","))
-              .map(Text::clean)
-              .filter(endpoint -> !endpoint.isEmpty())
-              .map(endpoint -> new Node(url(endpoint), context))
-              .toList();
-      if (nodes.isEmpty()) {
-        throw new IllegalArgumentException("at least one endpoint is required");
-      }
+      var nodes = urls().stream().map(url -> new Node(url, context)).toList();
       String name = owner == null ? host() + "/" + ProcessHandle.current().pid() : owner;
       return new LockringClient(new Cluster(nodes, token), name, ttl);
     }
 
-    /**
-     * Adds the default scheme to an endpoint of the form {@code host:port}, with an optional path.
-     * Any other endpoint, including a host without a port, is returned unchanged. Rejects {@code
-     * http://} if TLS is configured, because such a client must not send its requests unencrypted.
-     * Also fails if the default scheme would let the access token leave the host unencrypted.
-     */
-    private String url(String endpoint) {
-      if (tls != null && endpoint.startsWith("http://")) {
-        throw new IllegalArgumentException(
-            "endpoint " + endpoint + " is not encrypted, but TLS is configured; use https://");
-      }
-      if (!endpoint.matches("[^/]+:\\d+(/.*)?")) {
-        return endpoint;
-      }
-      if (tls == null && token != null && !LOOPBACK.matcher(endpoint).matches()) {
-        throw new IllegalArgumentException(
-            ("endpoint %1$s needs a scheme; use https://%1$s, or http://%1$s to send the access"
-                    + " token unencrypted")
-                .formatted(endpoint));
-      }
-      return (tls == null ? "http://" : "https://") + endpoint;
+    List<String> urls() {
+      return new Endpoints(tls != null, token != null).parse(endpoints);
     }
 
     /**

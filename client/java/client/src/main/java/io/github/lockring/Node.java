@@ -13,7 +13,7 @@ final class Node {
   /** The timeout for one attempt of a request that does not wait for a lock. */
   static final long TIMEOUT = SECONDS.toNanos(3);
 
-  private static final long PROBE_INTERVAL = SECONDS.toNanos(1);
+  static final long PROBE_INTERVAL = SECONDS.toNanos(1);
 
   final String url;
   final Connections requests;
@@ -21,13 +21,8 @@ final class Node {
   private CompletableFuture<?> probe;
   private long probeStarted;
 
-  Node(String endpoint, Supplier<SSLContext> tls) {
-    url = endpoint.replaceFirst("/+$", "");
-    if (!url.matches("https?://\\S+") || URI.create(url).getHost() == null) {
-      throw new IllegalArgumentException(
-          "endpoint must be http[s]://HOST[:PORT][/PATH], with no underscore in HOST, got \"%s\""
-              .formatted(endpoint));
-    }
+  Node(String url, Supplier<SSLContext> tls) {
+    this.url = url;
     requests = new Connections(tls, Threads.REQUESTS);
     renewals = new Connections(tls, Threads.RENEWALS);
   }

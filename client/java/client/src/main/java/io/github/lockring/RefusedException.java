@@ -17,6 +17,9 @@ public final class RefusedException extends LockringException {
   /** Why the session ended, from the {@code cause} field of the response, or an empty string. */
   final String sessionEnd;
 
+  /** Whether an operator broke a lease of the session that has ended. */
+  private final boolean isBroken;
+
   /** The checkpoint's current version, if the code is {@code version_stale}. */
   final long version;
 
@@ -31,6 +34,7 @@ public final class RefusedException extends LockringException {
     delayCause = null;
     retryAfter = null;
     sessionEnd = "";
+    isBroken = false;
     version = 0;
     isFull = false;
   }
@@ -46,6 +50,7 @@ public final class RefusedException extends LockringException {
             .map(millis -> Duration.ofMillis(millis.getAsLong()))
             .orElse(null);
     sessionEnd = Response.textOrEmpty(problem, "cause");
+    isBroken = Response.optional(problem, "broken_fence").isPresent();
     version = Response.optional(problem, "version").map(JsonElement::getAsLong).orElse(0L);
     isFull = Response.textOrEmpty(problem, "limit").equals("stored_mib");
   }
@@ -79,8 +84,9 @@ public final class RefusedException extends LockringException {
     return hasCode(this, "session_gone", "lease_ended", "fence_stale");
   }
 
-  boolean hasExpiredOrClosed() {
-    return sessionEnd.equals("expired") || sessionEnd.equals("closed");
+  /** Returns whether the session has expired or was closed, and no lease was taken away before. */
+  boolean hasEndedWithoutLoss() {
+    return !isBroken && (sessionEnd.equals("expired") || sessionEnd.equals("closed"));
   }
 
   private static String message(JsonObject problem) {

@@ -25,21 +25,27 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * local deadline.
  */
 final class Renewer {
+  // The fractions of the TTL after which a session is due, after which it joins the renewal of
+  // another session, and after which an attempt times out.
+  static final int DUE_DIVISOR = 3;
+  static final int JOINS_DIVISOR = 6;
+  static final int TIMEOUT_DIVISOR = 6;
+
   // The size limit of a request, and the bytes that a session counts in addition to its check. The
   // latter is high enough that a request also stays within the limit of 8,192 sessions.
-  private static final int REQUEST_BYTES_MAX = 1024 * 1024;
-  private static final int SESSION_BYTES = 128;
+  static final int REQUEST_BYTES_MAX = 1024 * 1024;
+  static final int SESSION_BYTES = 128;
 
   // The maximum number of hedged requests for one late request. An attempt sends at most one for
   // each HEDGE_INTERVAL in its timeout, and with multiple endpoints, one to each of the others.
-  private static final int HEDGES_MAX = 8;
-  private static final long HEDGE_INTERVAL = MILLISECONDS.toNanos(100);
+  static final int HEDGES_MAX = 8;
+  static final long HEDGE_INTERVAL = MILLISECONDS.toNanos(100);
 
   /**
    * A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake,
    * and a node that resumes after a stall skips those of closed connections.
    */
-  private static final int OPEN_HEDGES_MAX = 3;
+  static final int OPEN_HEDGES_MAX = 3;
 
   /** A request stays open for a late response for this many times the timeout of its attempt. */
   private static final int LATE_RESPONSE_FACTOR = 6;
@@ -68,10 +74,11 @@ final class Renewer {
     long now = Clock.now();
     var ready =
         sessions.stream()
-            .filter(session -> session.nextRenewal <= now && session.age(now) >= session.ttl / 6)
-            .filter(Session::isValid)
+            .filter(session -> session.nextRenewal <= now)
+            .filter(session -> session.age(now) >= session.ttl / JOINS_DIVISOR)
+            .filter(Session::needsRenewal)
             .toList();
-    if (ready.stream().anyMatch(session -> session.age(now) >= session.ttl / 3)) {
+    if (ready.stream().anyMatch(session -> session.age(now) >= session.ttl / DUE_DIVISOR)) {
       batches(ready).forEach(batch -> new Attempt(batch).start());
     }
   }
@@ -111,7 +118,9 @@ final class Renewer {
       this.sessions = sessions;
       request = request(sessions);
       timeout =
-          sessions.stream().mapToLong(session -> session.ttl / 6).reduce(Node.TIMEOUT, Math::min);
+          sessions.stream()
+              .mapToLong(session -> session.ttl / TIMEOUT_DIVISOR)
+              .reduce(Node.TIMEOUT, Math::min);
       int others = cluster.nodes.size() - 1;
       int hedgesMax = others == 0 ? HEDGES_MAX : Math.min(others, HEDGES_MAX);
       hedges = isPrompt ? (int) Math.min(hedgesMax, timeout / HEDGE_INTERVAL) : 0;
@@ -143,7 +152,7 @@ final class Renewer {
     }
 
     private void hedge(int nth, TimeoutException late) {
-      if (succeeded.isDone() || sessions.stream().noneMatch(Session::isValid)) {
+      if (succeeded.isDone() || sessions.stream().noneMatch(Session::needsRenewal)) {
         renewAgainAt(started + timeout);
       } else if (nth > hedges) {
         fail(late);

@@ -1,6 +1,7 @@
 package io.github.lockring;
 
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
@@ -8,6 +9,8 @@ import java.util.Optional;
 
 /** A successful response. {@code sent} is the time just before the request was sent. */
 record Response(int status, JsonObject body, long revision, long sent) {
+  private static final long SLEW_ALLOWANCE_MAX = SECONDS.toNanos(10);
+
   /** Returns a field's value, or an empty result if the field is absent or JSON null. */
   static Optional<JsonElement> optional(JsonObject object, String field) {
     return Optional.ofNullable(object.get(field)).filter(value -> !value.isJsonNull());
@@ -28,10 +31,12 @@ record Response(int status, JsonObject body, long revision, long sent) {
   }
 
   /**
-   * Converts a duration in this response to a local deadline. The duration is counted from when the
-   * request was sent, and is reduced by 1% to allow for clock drift.
+   * Converts a remaining time in this response to a local deadline. The time is counted from when
+   * the request was sent, and is reduced by an allowance for a slow clock: 1% for drift, and 9% up
+   * to 10 s for a time daemon that slews the clock.
    */
   long localDeadline(JsonElement millis) {
-    return sent + MILLISECONDS.toNanos(millis.getAsLong()) / 100 * 99;
+    long remaining = MILLISECONDS.toNanos(millis.getAsLong());
+    return sent + remaining - remaining / 100 - Math.min(remaining / 100 * 9, SLEW_ALLOWANCE_MAX);
   }
 }

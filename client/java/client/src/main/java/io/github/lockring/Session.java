@@ -1,6 +1,7 @@
 package io.github.lockring;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
@@ -9,11 +10,9 @@ import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.HashMap;
-import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.BooleanSupplier;
 
@@ -51,9 +50,13 @@ final class Session {
   /** A session never returns to an earlier state. */
   enum State {
     VALID,
+    /** No longer valid, during a release with a checkpoint. Its response decides about a loss. */
+    RELEASING,
     LOST,
     CLOSED
   }
+
+  static final String MAX_HOLD_REACHED = "the lease reached its maximum hold time";
 
   private static final CompletableFuture<?> NO_WRITE = completedFuture(null);
 
@@ -72,20 +75,20 @@ final class Session {
   /** Why the session ended in the cluster, or an empty string if no response has reported that. */
   volatile String cause = "";
 
-  /** Incomplete while a release with a checkpoint is in progress. Never fails. */
-  volatile CompletableFuture<?> lastWrite = NO_WRITE;
-
   private final Map<String, Long> fences = new HashMap<>();
   private final Map<String, Integer> indexes = new HashMap<>();
   private final Map<String, Checkpoint> checkpoints = new HashMap<>();
 
-  /** The saves that have not ended, which fail when the session is lost or closed. */
-  private final Set<CompletableFuture<?>> saves = new HashSet<>();
+  /** Incomplete while a release with a checkpoint is in progress. Never fails. */
+  private volatile CompletableFuture<?> lastWrite = NO_WRITE;
 
   private State state = State.VALID;
   private String loss;
   private long expires = Clock.FOREVER;
   private boolean isOpen;
+
+  /** When the current TTL started: when the latest request was sent that the cluster confirmed. */
+  private long ttlStart;
 
   /** The deadline from a maximum hold time or a revocation, which renewals cannot extend. */
   private long hardDeadline = Long.MAX_VALUE;
@@ -121,6 +124,9 @@ final class Session {
     isOpen = true;
     var opened = response.body().getAsJsonObject("opened");
     expires = response.localDeadline(opened.get("expires_in_ms"));
+    // Part of the TTL has passed if the request has waited or was retried.
+    long left = MILLISECONDS.toNanos(opened.get("expires_in_ms").getAsLong());
+    ttlStart = response.sent() - Math.max(ttl - left, 0);
   }
 
   /**
@@ -138,8 +144,13 @@ final class Session {
               ? hardDeadlineReason
               : "the session could not be renewed within its TTL";
     }
-    end(State.LOST, reason);
+    lapse(reason);
     return false;
+  }
+
+  /** Returns whether the session is valid, or its release still has to complete a save. */
+  boolean needsRenewal() {
+    return isValid() || !waitingSaves().isEmpty();
   }
 
   /** Returns why the leases were lost, or null if they were not lost. */
@@ -160,19 +171,40 @@ final class Session {
     return checkpoints.computeIfAbsent(lock, _ -> new Checkpoint(null, 0));
   }
 
-  /** Registers a save, so that it is cancelled when this session ends. */
-  void addSave(CompletableFuture<?> save) {
-    synchronized (this) {
-      saves.add(save);
-    }
-    save.whenComplete((done, error) -> removeSave(save));
-    if (!isValid()) {
-      save.cancel(false);
-    }
+  /** Adds a save, unless the lease has ended or its release has been called. */
+  boolean trySave(String lock, Checkpoint.Save save) {
+    isValid(); // If the deadline has passed undetected, record the loss first.
+    return enqueue(lock, save, NO_WRITE);
   }
 
-  private synchronized void removeSave(CompletableFuture<?> save) {
-    saves.remove(save);
+  /** Like {@link #trySave}, for a release with a checkpoint that lasts until {@code ended}. */
+  boolean tryLastWrite(String lock, Checkpoint.Save save, CompletableFuture<?> ended) {
+    isValid();
+    return enqueue(lock, save, ended);
+  }
+
+  private synchronized boolean enqueue(
+      String lock, Checkpoint.Save save, CompletableFuture<?> release) {
+    if (state != State.VALID || !lastWrite.isDone()) {
+      return false;
+    }
+    lastWrite = release;
+    checkpoint(lock).enqueue(save);
+    return true;
+  }
+
+  /** Runs {@code action} as soon as no release with a checkpoint is in progress. */
+  CompletableFuture<Void> afterLastWrite(Runnable action) {
+    return lastWrite.thenRun(action);
+  }
+
+  /** Completes when the saves that are waiting now have, and fails if a lock's newest one fails. */
+  synchronized CompletableFuture<Void> saved() {
+    return Futures.allOf(checkpoints.values().stream().map(Checkpoint::newestResult));
+  }
+
+  private synchronized List<Checkpoint.Save> waitingSaves() {
+    return checkpoints.values().stream().flatMap(it -> it.waiting().stream()).toList();
   }
 
   /**
@@ -200,9 +232,9 @@ final class Session {
     return check;
   }
 
-  /** Returns how much of the TTL has elapsed, according to the local deadline. */
+  /** Returns how much of the TTL has elapsed. */
   synchronized long age(long now) {
-    return ttl - (expires - now);
+    return isOpen ? now - ttlStart : 0;
   }
 
   /** Schedules a check at the local deadline if the next tick could detect the loss too late. */
@@ -243,24 +275,25 @@ final class Session {
       }
     }
     Response.optional(body, "hold_ends_in_ms")
-        .ifPresent(
-            millis ->
-                shorten(response.localDeadline(millis), "the lease reached its maximum hold time"));
+        .ifPresent(millis -> shorten(response.localDeadline(millis), MAX_HOLD_REACHED));
   }
 
   /** Applies the result of a renewal. */
   void renewed(Response response, JsonObject result) {
+    synchronized (this) {
+      ttlStart = Math.max(ttlStart, response.sent());
+    }
     if (!isValid()) {
       return;
     }
     String cause = Response.textOrEmpty(result, "cause");
     if (!cause.isEmpty()) {
       this.cause = cause;
-      end(State.LOST, "the session ended: " + cause);
+      lapse("the session ended: " + cause);
     } else if (result.has("missing")
         && !result.getAsJsonArray("missing").isEmpty()
         && lastWrite.isDone()) {
-      end(State.LOST, "the lease no longer exists, usually because an operator broke the lock");
+      lapse("the lease no longer exists, usually because an operator broke the lock");
     } else {
       Response.optional(result, "revoked")
           .map(JsonElement::getAsJsonArray)
@@ -294,6 +327,19 @@ final class Session {
     if (isValid()) {
       end(State.LOST, reason);
     }
+  }
+
+  /**
+   * Ends the session because of a deadline or a renewal. Once a release has been called, neither is
+   * a loss, because only the response to the release decides.
+   */
+  private void lapse(String reason) {
+    synchronized (this) {
+      if (state == State.VALID && !lastWrite.isDone()) {
+        state = State.RELEASING;
+      }
+    }
+    end(State.LOST, reason);
   }
 
   /** Reports the session as lost if the error of a write shows that its lease has ended. */
@@ -348,28 +394,28 @@ final class Session {
   }
 
   /**
-   * Moves to the state {@code next} unless the session is closed, and returns the previous state.
-   * If the session was valid, this cancels the current step and the saves, and reports a loss
-   * unless {@code reason} is null.
+   * Moves to the state {@code next}, and returns the previous state. Only a valid session can be
+   * lost. If the session was valid, this cancels the current step. Unless {@code reason} is null,
+   * it then also reports a loss, and fails the saves.
    */
   private State end(State next, String reason) {
-    List<CompletableFuture<?>> unfinished;
     synchronized (this) {
       var before = state;
-      if (before != State.CLOSED) {
+      if (before == State.VALID || next == State.CLOSED) {
         state = next;
       }
       if (before != State.VALID) {
         return before;
       }
       loss = reason;
-      unfinished = List.copyOf(saves);
     }
     if (reason != null) {
       lost.complete(reason);
+      for (var save : waitingSaves()) {
+        save.result().completeExceptionally(new LockLostException(reason));
+      }
     }
     step.cancel(false);
-    unfinished.forEach(save -> save.cancel(false));
     return State.VALID;
   }
 

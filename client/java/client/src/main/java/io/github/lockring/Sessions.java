@@ -4,6 +4,7 @@ import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.gson.JsonObject;
 import java.time.Duration;
@@ -14,6 +15,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Function;
+import java.util.function.Predicate;
 
 /** Manages a client's sessions: creates them, schedules their renewals, and closes them. */
 final class Sessions {
@@ -22,6 +24,17 @@ final class Sessions {
    * long timer per session would fire late after a resume.
    */
   static final long TICK = MILLISECONDS.toNanos(50);
+
+  /** How long {@link #close} waits for saves and releases. */
+  static final long CLOSE_TIMEOUT = SECONDS.toNanos(10);
+
+  /**
+   * The two steps of a release.
+   *
+   * @param saved the result of the saves that were waiting
+   * @param wasHeld whether the session held all of its locks until the release was called
+   */
+  record Release(CompletableFuture<Void> saved, CompletableFuture<Boolean> wasHeld) {}
 
   private final Cluster cluster;
   private final String owner;
@@ -61,75 +74,68 @@ final class Sessions {
    * Closes a session whose locks were never handed to the application. This releases any leases and
    * cancels any queued request.
    */
-  void discard(Session session) {
-    if (session.close() == Session.State.CLOSED) {
-      return;
-    }
-    if (session.mayExist.getAsBoolean()) {
-      delete(session);
-    } else {
+  CompletableFuture<?> discard(Session session) {
+    if (session.close() != Session.State.CLOSED) {
+      if (session.mayExist.getAsBoolean()) {
+        return delete(session);
+      }
       remove(session);
     }
+    return completedFuture(null);
   }
 
   /**
-   * Releases a session's locks. The future completes with whether the session still held all of
-   * them. If {@code period} is not zero, the locks cannot be acquired again until the period has
-   * elapsed since they were granted.
+   * Completes the saves that are waiting, and then releases a session's locks. If {@code period} is
+   * not zero and the saves succeed, the locks cannot be acquired again until the period has elapsed
+   * since they were granted.
    */
-  CompletableFuture<Boolean> release(Session session, Duration period) {
+  Release release(Session session, Duration period) {
     var before = session.close();
     if (before == Session.State.LOST) {
       var givenUp = giveUp(session).handle((response, error) -> false);
       if (cluster.isClosed()) {
         // Closing the client no longer waits for this release, and the JVM may be about to exit.
         Threads.unlessDone(givenUp, Call.RETRY_TIMEOUT / 2, () -> givenUp.complete(false));
-        return givenUp;
+        return new Release(completedFuture(null), givenUp);
       }
     }
-    if (before != Session.State.VALID) {
-      return completedFuture(false);
+    if (before == Session.State.LOST || before == Session.State.CLOSED) {
+      return new Release(completedFuture(null), completedFuture(false));
     }
-    var released = period.isZero() ? releaseAll(session) : complete(session, period);
-    return released.exceptionallyCompose(
-        error -> {
-          if (Futures.cause(error) instanceof RefusedException e && e.hasEnded()) {
-            // The lease was valid when the work finished. If the session has expired or been closed
-            // since then, the work was still protected, so report success. The exception is a
-            // release with a period: the period may not have started, so the job could run again.
-            return completedFuture(period.isZero() && e.hasExpiredOrClosed());
-          }
-          return failedFuture(error);
-        });
+
+    var saved = session.saved();
+    var wasHeld =
+        saved
+            .handle((done, error) -> error == null && !period.isZero())
+            .thenCompose(hasPeriod -> hasPeriod ? complete(session, period) : releaseAll(session));
+    return new Release(saved, wasHeld);
   }
 
   /**
-   * Writes the checkpoint of a lock, or deletes it if {@code text} is null. The future is cancelled
-   * when the session ends.
+   * Writes the checkpoint of a lock, or deletes it if {@code text} is null. Cancelling the future
+   * abandons the call. It fails with a {@link LockLostException} when the session is lost, and is
+   * cancelled from the start if the lease has ended or its release has been called.
    */
   CompletableFuture<Void> save(Session session, String name, long fence, String text) {
-    if (!session.isValid()) {
-      return failedFuture(new CancellationException());
-    }
     Function<JsonObject, CompletableFuture<Response>> send =
         body -> {
           body.addProperty("session", session.id);
           body.addProperty("fence", fence);
           var request = Request.put(Request.lockPath(name) + "/checkpoint", body);
-          return Call.forCheckpoint(cluster, request).start();
+          return Call.forCheckpoint(cluster, request).startRelease();
         };
-    var saved = session.checkpoint(name).write(text, send);
-    session.addSave(saved);
-    return saved;
+    var save = new Checkpoint.Save(text, send, new CompletableFuture<>());
+    if (!session.trySave(name, save)) {
+      save.result().cancel(false);
+    }
+    return save.result();
   }
 
   /**
-   * Releases the only lock of a session with a last write. The session stays valid only if no
-   * attempt can have released the lock.
+   * Releases the only lock of a session with a last write, which fails like {@link #save}. The
+   * session stays valid only if no attempt can have released the lock.
    */
   CompletableFuture<Void> releaseWith(Session session, String name, long fence, String text) {
-    var ended = new CompletableFuture<Void>();
-    session.lastWrite = ended;
     var last = new AtomicReference<Call>();
     Function<JsonObject, CompletableFuture<Response>> send =
         change -> {
@@ -141,13 +147,16 @@ final class Sessions {
           last.set(Call.forCheckpoint(cluster, request));
           return last.get().startRelease();
         };
-    return session
-        .checkpoint(name)
-        .write(text, send)
+    var save = new Checkpoint.Save(text, send, new CompletableFuture<>());
+    var ended = new CompletableFuture<Void>();
+    if (!session.tryLastWrite(name, save, ended)) {
+      return failedFuture(new CancellationException());
+    }
+    return save.result()
         .whenComplete(
             (done, error) -> {
               session.loseIfEnded(error);
-              if (last.get().mayHaveEffect() || !session.isValid()) {
+              if (!session.isValid() || last.get().mayHaveEffect()) {
                 release(session, Duration.ZERO);
               }
               ended.complete(null);
@@ -155,19 +164,28 @@ final class Sessions {
   }
 
   /**
-   * Reports the held locks as lost, and closes all other sessions. The future completes when those
-   * sessions are closed, or when none has been closed for 10 s.
+   * Completes the saves that are waiting, then reports the held locks as lost, and closes all other
+   * sessions. Returns when those sessions are closed, or after {@link #CLOSE_TIMEOUT}.
    */
-  CompletableFuture<Void> close() {
+  void close() {
+    long deadline = Clock.now() + CLOSE_TIMEOUT;
     synchronized (this) {
       isClosed = true;
     }
-    for (var session : all) {
-      session.lastWrite.thenRun(() -> loseOrDiscard(session));
+
+    var saved = Futures.allOf(all.stream().map(Session::saved));
+    var late = new UnavailableException("timed out waiting for the cluster");
+    Threads.unlessDone(saved, CLOSE_TIMEOUT, () -> saved.completeExceptionally(late));
+    var failure = saved.handle((done, error) -> Futures.cause(error)).join();
+    if (failure != null) {
+      Threads.warn("the client closed, and a checkpoint may not have been saved: " + failure);
     }
-    disconnectIfUnused();
-    awaitProgress(Integer.MAX_VALUE);
-    return drained.thenRun(this::warnIfUnconfirmed);
+
+    Futures.allOf(all.stream().map(session -> session.afterLastWrite(() -> loseOrDiscard(session))))
+        .thenRun(this::checkProgressOfClose);
+    Threads.unlessDone(drained, deadline - Clock.now(), () -> drained.complete(null));
+    drained.join();
+    warnIfUnconfirmed();
   }
 
   private void loseOrDiscard(Session session) {
@@ -182,9 +200,12 @@ final class Sessions {
     return all.stream().allMatch(Session::awaitsRelease);
   }
 
-  private synchronized void disconnectIfUnused() {
+  private synchronized void checkProgressOfClose() {
     if (isClosed && all.isEmpty()) {
       cluster.disconnect();
+    }
+    if (isClosed && !drained.isDone() && isDrained()) {
+      drained.complete(null);
     }
   }
 
@@ -197,19 +218,9 @@ final class Sessions {
   }
 
   /**
-   * Completes {@link #drained} if no sessions are left to close, or if none has been closed since
-   * the previous check. Otherwise, checks again after {@link Call#RETRY_TIMEOUT}.
+   * Releases the locks one by one, because closing the session cannot start a period. Completes
+   * with false if a lease had ended for any reason, because its period has then not started.
    */
-  private void awaitProgress(long sessionsBefore) {
-    long left = all.stream().filter(session -> !session.awaitsRelease()).count();
-    if (left == 0 || left >= sessionsBefore) {
-      drained.complete(null);
-    } else {
-      Threads.unlessDone(drained, Call.RETRY_TIMEOUT, () -> awaitProgress(left));
-    }
-  }
-
-  /** Releases the locks one by one, because closing the session cannot start a period. */
   private CompletableFuture<Boolean> complete(Session session, Duration period) {
     var releases = new ArrayList<CompletableFuture<Response>>();
     session
@@ -222,17 +233,29 @@ final class Sessions {
               body.addProperty("once_per_ms", LockRequest.millis(period));
               releases.add(send(session, Request.post(Request.lockPath(name) + "/release", body)));
             });
-    return CompletableFuture.allOf(releases.toArray(CompletableFuture<?>[]::new))
+    return Futures.allOf(releases.stream())
         .whenComplete((done, error) -> delete(session))
-        .thenApply(done -> true);
+        .thenApply(done -> true)
+        .exceptionallyCompose(error -> ifEnded(error, refusal -> false));
   }
 
-  /** Releases all locks by closing the session. Completes with false if a lease had ended. */
+  /**
+   * Releases all locks by closing the session. Completes with whether the cluster confirms that no
+   * lease was taken away. A session that has expired or was closed is no loss: its leases were
+   * valid when the release was called, and the protected work had finished by then.
+   */
   private CompletableFuture<Boolean> releaseAll(Session session) {
-    int expected = session.fences().size();
     return delete(session)
-        .thenApply(Response::body)
-        .thenApply(body -> body.get("released_total").getAsInt() >= expected);
+        .thenApply(response -> Response.optional(response.body(), "broken_fence").isEmpty())
+        .exceptionallyCompose(error -> ifEnded(error, RefusedException::hasEndedWithoutLoss));
+  }
+
+  /** Applies {@code wasHeld} if the error says that a lease or session has ended, or else fails. */
+  private static CompletableFuture<Boolean> ifEnded(
+      Throwable error, Predicate<RefusedException> wasHeld) {
+    return Futures.cause(error) instanceof RefusedException e && e.hasEnded()
+        ? completedFuture(wasHeld.test(e))
+        : failedFuture(error);
   }
 
   /**
@@ -276,10 +299,7 @@ final class Sessions {
 
   private synchronized void remove(Session session) {
     all.remove(session);
-    disconnectIfUnused();
-    if (isClosed && !drained.isDone() && isDrained()) {
-      drained.complete(null);
-    }
+    checkProgressOfClose();
   }
 
   private synchronized boolean needsTick() {

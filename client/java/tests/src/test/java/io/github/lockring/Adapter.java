@@ -57,11 +57,12 @@ final class Adapter {
           try {
             answer(id, run(action, command));
           } catch (Exception e) {
-            answer(id, Map.of("error", e.toString(), "is_lost", e instanceof LockLostException));
+            answer(id, failure(e));
           }
         };
     switch (action) {
       case "lock", "campaign" -> lock(id, command);
+      case "save" -> save(id, command);
       case "state", "cancel" -> task.run();
       default -> threads.execute(task);
     }
@@ -82,7 +83,6 @@ final class Adapter {
       }
       case "release" -> held.get(of).lease().close();
       case "complete" -> held.get(of).lease().complete(millis(command, "period_ms"));
-      case "save" -> held.get(of).lease().save(held.get(of).name(), text);
       case "clear" -> held.get(of).lease().clearCheckpoint(held.get(of).name());
       case "finish" -> held.get(of).lease().saveAndClose(text);
       case "cancel" -> waits.get(of).cancel(false);
@@ -94,6 +94,22 @@ final class Adapter {
       default -> throw new IllegalArgumentException("unknown command " + action);
     }
     return Map.of();
+  }
+
+  /** Starts the save before the next command is read. */
+  private void save(int id, JsonObject command) {
+    var lock = held.get(command.get("of").getAsInt());
+    try {
+      lock.lease()
+          .saveAsync(lock.name(), command.get("text").getAsString())
+          .whenComplete((done, error) -> answer(id, error == null ? Map.of() : failure(error)));
+    } catch (RuntimeException e) {
+      answer(id, failure(e));
+    }
+  }
+
+  private static Map<String, ?> failure(Throwable error) {
+    return Map.of("error", error.toString(), "is_lost", error instanceof LockLostException);
   }
 
   private void lock(int id, JsonObject command) {

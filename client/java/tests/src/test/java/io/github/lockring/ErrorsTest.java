@@ -28,7 +28,7 @@ class ErrorsTest {
     assertRejects("total of 2, got 3", () -> a.withPermits(3, 2));
     assertRejects("listed twice", () -> LockRequest.of("gpus", "gpus").withPermits(1, 4));
     assertRejects("exactly one lock", () -> LockRequest.of("a", "b").withValue("v"));
-    assertRejects("http[s]://HOST", () -> LockringClient.builder().endpoints("node").build());
+    assertRejects("http[s]://HOST", () -> LockringClient.builder().endpoints("node:x").build());
     assertRejects(
         "no underscore", () -> LockringClient.builder().endpoints("http://node_1").build());
     assertRejects("visible ASCII", () -> LockringClient.builder().token("a\nb"));

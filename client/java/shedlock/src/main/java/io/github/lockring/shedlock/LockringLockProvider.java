@@ -8,7 +8,9 @@ import io.github.lockring.LockringClient;
 import io.github.lockring.LockringException;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.Deque;
+import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.ConcurrentLinkedDeque;
 import net.javacrumbs.shedlock.core.AbstractSimpleLock;
@@ -21,7 +23,9 @@ import net.javacrumbs.shedlock.support.LockException;
  * A ShedLock {@link LockProvider} that is backed by lockring.
  *
  * <p>The client renews a job's lock until {@code lockAtMostFor} has elapsed, which can be up to 30
- * days. If the process dies, renewals stop, and the lock is released when the client's TTL expires.
+ * days. The lock of a job that hangs becomes free up to a ninth of that time later, to allow for a
+ * slow clock. If the process dies, renewals stop, and the lock is released when the client's TTL
+ * expires.
  *
  * <p>The lock also expires if the process is paused or partitioned from the cluster. The provider
  * then interrupts the job's thread, as it does after any loss before {@code lockAtMostFor} has
@@ -40,6 +44,8 @@ public final class LockringLockProvider implements LockProvider {
       ThreadLocal.withInitial(ConcurrentLinkedDeque::new);
 
   private static final System.Logger LOGGER = System.getLogger("io.github.lockring.shedlock");
+
+  private static final Duration MAX_HOLD_MAX = Duration.ofDays(30);
 
   private final LockringClient client;
   private final String prefix;
@@ -72,7 +78,7 @@ public final class LockringLockProvider implements LockProvider {
 
   @Override
   public Optional<SimpleLock> lock(LockConfiguration job) {
-    var request = LockRequest.of(prefix + job.getName()).withMaxHold(job.getLockAtMostFor());
+    var request = LockRequest.of(prefix + job.getName()).withMaxHold(maxHold(job));
     try {
       return client.tryLock(request, Duration.ZERO).map(lease -> new JobLock(job, lease));
     } catch (InterruptedException e) {
@@ -81,6 +87,20 @@ public final class LockringLockProvider implements LockProvider {
     } catch (LockringException e) {
       throw new LockException(e);
     }
+  }
+
+  /**
+   * Returns the maximum hold time with which a lease stays valid for {@code lockAtMostFor}. The
+   * client ends a lease early to allow for a slow clock: by 10%, but by at most 1% plus 10 s.
+   */
+  private static Duration maxHold(LockConfiguration job) {
+    var atMost = job.getLockAtMostFor();
+    if (atMost.compareTo(MAX_HOLD_MAX) > 0) {
+      return atMost; // The client rejects it.
+    }
+    var withTenth = atMost.multipliedBy(10).dividedBy(9);
+    var withBound = atMost.plusSeconds(10).multipliedBy(100).dividedBy(99);
+    return Collections.min(List.of(withTenth, withBound, MAX_HOLD_MAX));
   }
 
   private static final class JobLock extends AbstractSimpleLock {
@@ -102,7 +122,7 @@ public final class LockringLockProvider implements LockProvider {
 
     /** ShedLock lets a job continue after {@code lockAtMostFor}, so that is no reason to stop. */
     private synchronized void onLoss(String reason) {
-      // The client reports the maximum hold time slightly early, to allow for clock drift.
+      // The client counts the maximum hold time from its request, which was before grantedAt.
       mustStop =
           !reason.equals("the lease reached its maximum hold time")
               && System.nanoTime() - grantedAt < lockConfiguration.getLockAtMostFor().toNanos();
