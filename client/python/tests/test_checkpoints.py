@@ -90,6 +90,44 @@ class CheckpointTest(unittest.IsolatedAsyncioTestCase):
                 await new
             self.assertEqual((lease.checkpoint, self.stored()), ("2", "2"))
 
+    async def test_end_of_a_block_completes_tasks_that_have_not_started(self) -> None:
+        async with self.lock as lease:
+            saves = [asyncio.create_task(lease.asave(offset)) for offset in range(50)]
+        self.assertEqual(self.stored(), "49")
+        await asyncio.gather(*saves)
+
+        async with self.client:
+            lease = self.lock.acquire()
+            save = asyncio.create_task(lease.asave("closing"))
+        self.assertEqual(self.stored(), "closing")
+        await save
+
+    async def test_canceled_save_does_not_delay_the_release(self) -> None:
+        cluster = self.client._sessions().cluster
+        send = cluster.send
+
+        async def hang(node: Any, request: Any, **options: Any) -> object:
+            if request.method == "PUT":
+                await asyncio.Future()
+            return await send(node, request, **options)
+
+        with mock.patch.object(cluster, "send", hang):
+            async with self.lock as lease:
+                save = asyncio.create_task(lease.asave("stuck"))
+                asyncio.get_running_loop().call_later(0.1, save.cancel)
+        self.assertEqual(self.client.holders(self.name), [])
+
+    async def test_save_fails_once_the_release_is_called(self) -> None:
+        lease = self.lock.acquire()
+        calls = (lease.asave("first"), lease.asave_and_release("last"))
+        waiting = asyncio.gather(*calls)
+        for _ in range(2):
+            await asyncio.sleep(0)
+        with self.assertRaisesRegex(LockLost, "released"):
+            await lease.asave("late")
+        await waiting
+        self.assertEqual(self.stored(), "last")
+
     async def test_block_raises_the_loss_that_a_save_reveals(self) -> None:
         with self.assertRaises(LockLost):
             async with self.lock as lease:

@@ -28,6 +28,7 @@ from faults import CUT, LIMIT, NEW_ERROR, QUEUED, FaultyProxy, after_responses, 
 from lockring import Client, Closed, LockLost, LockTimeout, NotServed, Refused, Unavailable
 from lockring._background import call_soon, run
 from lockring._liveness import LivenessFile
+from lockring._session import State
 
 FORK = multiprocessing.get_context("fork")
 
@@ -183,7 +184,7 @@ class ClientTest(unittest.TestCase):
         waiting = ThreadPoolExecutor().submit(next_lock.acquire)
         self.wait_until_queued("unsure")
         (session,) = next_lock._sessions()._open
-        wait_until(lambda: session.is_open)
+        wait_until(lambda: session.state is State.OPEN)
         # As after a pause of the process. The cluster still has the session.
         call_soon(lambda: session.lose("test"))
         lock.release()
@@ -279,7 +280,7 @@ class ClientTest(unittest.TestCase):
         with mock.patch("lockring._renewer.Renewer.connect", return_value=None):
             lease = lock.acquire()
         # The first attempt opened the session, and the client waited 3 s for the response.
-        self.assertLess(lease.remaining(), LONG * 0.99 - 2.5)
+        self.assertLess(lease.remaining(), LONG * 0.99 - 10 - 2.5)
         lease.release()
 
     def test_waiting_request_is_repeated_unchanged(self) -> None:
@@ -363,9 +364,9 @@ class ClientTest(unittest.TestCase):
         namespace: dict[str, object] = {}
         # One example names files for the token and for TLS. The nodes here have no TLS, and accept
         # any token.
-        token = mock.patch("lockring._settings.Settings._read_token")
-        with token, mock.patch("ssl.create_default_context"):
+        with mock.patch("lockring._settings.Settings._read_token"):
             for example in examples:
+                example = re.sub('cafile="[^"]*"', "cafile=None", example)
                 exec(addresses.sub(repr(ENDPOINTS), example), namespace)
 
     def test_next_stream_is_opened_at_another_node(self) -> None:

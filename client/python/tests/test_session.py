@@ -81,24 +81,24 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
     async def test_answer_of_another_service_renews_nothing_and_is_logged_once(self) -> None:
         self.row = dict
         session = await self.open(LONG)
-        renewed = session.renewed
+        renewed = session.schedule.renewed
         with mock.patch("lockring._renewer.log") as log:
             for _ in range(3):
                 await Call(self.sessions.renewer._attempt([session]))
         # The clients of earlier tests can log, too.
         own = [call for call in log.call_args_list if "127.0.0.1:1:" in str(call)]
-        self.assertEqual((session.renewed, len(own)), (renewed, 1))
+        self.assertEqual((session.schedule.renewed, len(own)), (renewed, 1))
 
     async def test_forbidden_session_fails_alone_and_is_tried_again(self) -> None:
         forbidden = await self.open(LONG)
         other = await self.open(LONG)
-        opened = other.renewed
+        opened = other.schedule.renewed
         row = self.row()
         rows = iter([{"error": "forbidden", "expires_in_ms": 0, "leases": 0}])
         self.row = lambda: next(rows, row)
         await Call(self.sessions.renewer._attempt([forbidden, other]))
         self.assertGreater(forbidden.remaining(), 0.0)
-        await self.until(lambda: forbidden.renewed > other.renewed > opened)
+        await self.until(lambda: forbidden.schedule.renewed > other.schedule.renewed > opened)
         self.assertEqual(self.renewals[:2], [["1", "2"], ["1"]])
 
     async def test_session_that_expires_before_its_response_is_replaced(self) -> None:
@@ -131,7 +131,7 @@ class SessionTest(unittest.IsolatedAsyncioTestCase):
             session.apply(boot_time(), {**row, "revoked": [lease]})
             session.apply(boot_time(), row)
             # The grant arrives last.
-            session.add([{"lock": "a", "fence": 1}])
+            session.leases.add([{"lock": "a", "fence": 1}])
 
         await Call(renew())
         self.assertLessEqual(session.remaining(), 0.1)

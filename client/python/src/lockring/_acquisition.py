@@ -23,7 +23,6 @@ from weakref import WeakValueDictionary
 from ._background import (
     LOGGER,
     Call,
-    Notice,
     call_soon,
     can_wait,
     cancel_on,
@@ -33,14 +32,15 @@ from ._background import (
     create_task,
     log,
 )
-from ._checkpoint import Checkpoint
+from ._checkpoint import Checkpoint, Saves, finish_saves
 from ._clock import boot_time
-from ._cluster import Deadline, Operation, Response
+from ._cluster import ATTEMPT_TIMEOUT, Deadline, Operation, Response
 from ._durations import milliseconds
 from ._errors import Error, LockLost, LockTimeout, Refused, Unavailable
 from ._limiter import BlockMutex, Limiter
-from ._session import Session
+from ._session import Session, State
 from ._sessions import Sessions
+from ._validity import local_deadline
 
 # The longest wait time that the cluster accepts. A call that waits longer sends a new request.
 _WAIT_MAX = 24 * 3600.0
@@ -48,11 +48,17 @@ _WAIT_MAX = 24 * 3600.0
 _LONG_WAIT = 30.0
 # When a wait has lasted this long, the client warns if it looks like a deadlock.
 _SUSPICIOUS_WAIT = 1.0
-# If a grant arrives more than this many seconds after its request was sent, the client asks again
-# how much of the maximum hold time remains.
-_GRANT_AGE_MAX = 0.1
+# If a grant is older than its remaining hold time divided by this number, the client asks again how
+# much of that time remains.
+_HOLD_REFRESH_DIVISOR = 100
+# The range of the exponential backoff before an acquisition starts over after a lost session.
+_RESTART_BACKOFF_MIN = 0.02
+_RESTART_BACKOFF_MAX = 1.0
+# How long a failed acquisition waits for the release of the locks that it had already acquired.
+_UNDO_TIMEOUT = 1.0
 # The error codes which mean that a lock is not free.
 _NOT_FREE = ("held", "wait_timeout", "delayed")
+_ENDED_BEFORE_SAVE = "the lease ended before the save was confirmed"
 # The minimum time between two requests of a wait. A node that is shutting down responds immediately
 # that the request is still queued, which would otherwise cause a busy loop.
 _POLL_INTERVAL = 0.05
@@ -153,6 +159,7 @@ class Acquisition:
         self._acquiring: Optional[asyncio.Task[Any]] = None
         self._releasing: Optional[asyncio.Task[bool]] = None
         self._timers: list[asyncio.TimerHandle] = []
+        self._has_missed_lease = False
 
     def remaining(self) -> float:
         return 0.0 if self._session is None or self.has_ended else self._session.remaining()
@@ -223,6 +230,7 @@ class Acquisition:
     async def _acquire(self, wait_end: float) -> None:
         """Acquires the locks, and starts over with a new session whenever one is lost."""
         is_late = False
+        backoff = _RESTART_BACKOFF_MIN
         while True:
             session = await self.sessions.create(self.options.ttl)
             problem: dict[str, Any] = {}
@@ -235,6 +243,9 @@ class Acquisition:
                 if refused.code not in (*_NOT_FREE, "session_gone", "lease_ended"):
                     raise
 
+            if session.leases.fences:
+                # The caller may ask for one of these locks next, or exit.
+                await completes_within(_UNDO_TIMEOUT, session.close())
             self.sessions.check_open()
             self._raise_if_terminated(session)
             if wait_end <= time.monotonic():
@@ -249,6 +260,8 @@ class Acquisition:
             # The session was lost, for example during an outage. Keep waiting with a new session.
             await cancel_on(self.sessions.closed, self._learn_cause(session))
             self._raise_if_terminated(session)
+            await cancel_on(self.sessions.closed, asyncio.sleep(backoff))
+            backoff = min(backoff * 2, _RESTART_BACKOFF_MAX)
 
     async def _learn_cause(self, session: Session) -> None:
         """Closes a lost session to find out from the response why it ended.
@@ -293,12 +306,12 @@ class Acquisition:
             if not session.is_live_or_mark_lost():
                 return False
             self._session = session
-            session.is_held = session.was_held = True
-            self.fences = session.fences
-            self.indexes = session.indexes
-            self.checkpoints = session.checkpoints
+            session.hold()
+            self.fences = session.leases.fences
+            self.indexes = session.leases.indexes
+            self.checkpoints = session.leases.checkpoints
             if self.options.is_any:
-                self.options = self.options._replace(names=tuple(session.fences))
+                self.options = self.options._replace(names=tuple(self.fences))
             self.lost = session.lost
             self.revoked = session.revoked
             lost = session.lost
@@ -321,7 +334,7 @@ class Acquisition:
             locks = [{"lock": name, "mode": mode} for name in names]
             with _suppress_if_can_wait(wait_end):
                 granted = await self._request(session, "/v1/acquire", {"locks": locks})
-                return session.add(granted["leases"])
+                return session.leases.add(granted["leases"])
         # All clients acquire locks in name order, which prevents deadlocks between them.
         for name in sorted(names):
             await self._acquire_one(session, wait_end, name, {"mode": mode})
@@ -333,7 +346,7 @@ class Acquisition:
         wait = min(max(0.0, wait_end - time.monotonic()), _WAIT_MAX)
         body |= {"value": self.options.value, "wait_ms": math.ceil(wait * 1000)}
         path = "/v1/acquire-any" if name is None else f"{path_of(name)}/acquire"
-        session.add([await self._request(session, path, body, wait, name)])
+        session.leases.add([await self._request(session, path, body, wait, name)])
 
     async def _request(
         self,
@@ -352,7 +365,7 @@ class Acquisition:
         body["session"] = session.id
         if options.max_hold is not None:
             body["max_hold_ms"] = milliseconds(options.max_hold)
-        if not session.is_open:
+        if session.state is State.OPENING:
             body["open"] = self.sessions.settings(options.ttl, options.owner, options.lock_delay)
         operation = Operation("POST", path, body, once=True, wait=wait)
 
@@ -360,33 +373,60 @@ class Acquisition:
         limiter = _wait_limiter()
         has_permit = wait > 0.0 and limiter.try_acquire()
         try:
-            if session.is_open:
-                response = await _while_live(session, self._run(operation))
-            else:
+            if session.state is State.OPENING:
                 response = await self._open(session, operation)
+            else:
+                response = await _while_live(session, self._run(operation))
             if response.status == 202:
                 self._watch_wait()
                 poll = self._poll if has_permit else self._poll_with_permit
-                waiting = session.wait_for(name, lambda: poll(operation))
+                waiting = session.leases.wait_for(name, lambda: poll(operation))
                 response = await _while_live(session, waiting)
-            is_old = wait > 0.0 and boot_time() > response.sent + _GRANT_AGE_MAX
-            if is_old and options.max_hold is not None:
-                # The client counts the remaining hold time from when it sent the request, so time
-                # spent waiting would shorten the lease locally. Ask again: the cluster responds
-                # immediately with the time that remains.
-                operation.is_queued = False
-                response = await _while_live(session, self._run(operation))
+            hold_ms = response.body.get("hold_ends_in_ms")
+            age_ms = (boot_time() - response.sent) * 1000
+            if hold_ms is not None and age_ms >= hold_ms / _HOLD_REFRESH_DIVISOR:
+                response = await _while_live(session, self._refresh(operation, response))
         except Refused as refused:
             if session.opening is operation and refused.code in (*_NOT_FREE, "session_gone"):
                 session.opening = None
+            if refused.code == "lease_ended" and options.max_hold is not None:
+                self._record_missed_lease()
             raise
         finally:
             if has_permit:
                 limiter.release()
 
         if (left_ms := response.body.get("hold_ends_in_ms")) is not None:
+            if local_deadline(response.sent, left_ms) <= boot_time():
+                self._record_missed_lease()
             session.shorten(response.sent, left_ms, "the lease reached its maximum hold time")
         return response.body
+
+    async def _refresh(self, operation: Operation, grant: Response) -> Response:
+        """Repeats a granted request. The cluster responds with the hold time that remains.
+
+        The client counts the hold time from when it sent the request, so time spent waiting would
+        otherwise shorten the lease. If the request fails, this method returns `grant`.
+        """
+        operation.is_queued = False
+        settings = self.sessions.cluster.settings
+        timeout = min(settings.timeout, self._deadline.left())
+        # Retries must not use up the grant that they fall back on.
+        if (left := local_deadline(grant.sent, grant.body["hold_ends_in_ms"]) - boot_time()) > 0.0:
+            timeout = min(timeout, max(left / 2, ATTEMPT_TIMEOUT))
+        try:
+            response = await self.sessions.cluster.run(operation, Deadline(settings, 0.0, timeout))
+        except Error as error:
+            if isinstance(error, Refused) and error.code in ("lease_ended", "session_gone"):
+                raise
+            return grant
+        return response if response.status == 200 else grant
+
+    def _record_missed_lease(self) -> None:
+        """Fails the second time that a lease with a maximum hold time ends before its delivery."""
+        if self._has_missed_lease:
+            raise Error(f"max_hold elapsed before {self.options} could be used; increase max_hold")
+        self._has_missed_lease = True
 
     async def _run(self, operation: Operation) -> Response:
         return await self.sessions.cluster.run(operation, self._deadline)
@@ -497,8 +537,7 @@ class Acquisition:
         self.has_ended = True
         if self._acquiring is not None:
             self._acquiring.cancel()
-        if self._session is not None and self._releasing is None:
-            self._releasing = self._session.close()
+        self._start_release(None)
         if self._mutex is not None and self._holds_mutex:
             self._holds_mutex = False
             self._mutex.release()
@@ -509,65 +548,85 @@ class Acquisition:
         Returns a `Call` that completes when the cluster has acknowledged the release, or `None` if
         the caller must not block. Canceling the `Call` does not cancel the release.
         """
-        self._check_not_ended()
+        self._check_process()
+        if self.has_ended:
+            raise self._ended()
         left = self.remaining()
         self.has_ended = True
-        call_soon(lambda: self._start_release(left, once_per_ms))
+        call_soon(lambda: self._start_release(once_per_ms, left))
         return Call(self._confirm_release(left)) if can_wait() else None
 
-    def _check_not_ended(self) -> None:
+    def _check_process(self) -> None:
         if self.sessions.process != os.getpid():
             raise LockLost(
                 f"{self.options} is held by the parent process and is not inherited across a fork"
             )
-        if self.has_ended:
-            raise self.loss() if self.lost.is_set() else LockLost(f"{self.options} was released")
 
-    def _start_release(self, left: float, once_per_ms: Optional[int]) -> None:
+    def _ended(self) -> LockLost:
+        return self.loss() if self.lost.is_set() else LockLost(f"{self.options} was released")
+
+    def _start_release(self, once_per_ms: Optional[int], left: float = 0.0) -> None:
+        """`left` is the time that the lease had left when the release was called, if known."""
         session = self._session
         if session is None or self._releasing is not None:
             return
-        if once_per_ms is None:
-            self._releasing = session.close()
-        elif session.is_live_or_mark_lost():
-            # A concurrent renewal could find that the lease is gone, and report the lock as lost.
-            self.sessions.renewer.remove(session)
-            session.is_held = session.was_held = False
-            session.lost = Notice()
-            self._releasing = create_detached_task(self._complete(session, left, once_per_ms))
-            session.releasing = self._releasing
-        else:
-            # The lock is already lost, so the once-per period cannot start. `_releasing` stays
-            # `None`, which makes `_confirm_release` raise `LockLost`.
-            session.close()
+        if left == 0.0:
+            session.is_live_or_mark_lost()
 
-    async def _complete(self, session: Session, left: float, once_per_ms: int) -> bool:
-        """Releases the leases with a period. Returns `False` if a lease had already ended."""
-        call = self.sessions.cluster.call
+        saves = session.leases.pending_saves()
+        has_writes = saves or once_per_ms is not None or session.state is State.RELEASING
+        if has_writes and not session.has_ended():
+            self._releasing = create_detached_task(self._release(session, saves, once_per_ms, left))
+            session.start_release(self._releasing)
+        else:
+            self._releasing = session.close()
+
+    async def _release(
+        self, session: Session, saves: list[Saves], once_per_ms: Optional[int], left: float
+    ) -> bool:
+        """Finishes the saves, and then releases. Returns `False` if a lease had already ended."""
         try:
-            for name, fence in self.fences.items():
-                body = {"session": session.id, "fence": fence, "once_per_ms": once_per_ms}
-                await call("POST", f"{path_of(name)}/release", body, once=True, timeout=left)
-        except Refused as refused:
-            if refused.code in ("fence_stale", "session_gone"):
-                return False
+            if await finish_saves(saves):
+                if once_per_ms is None:
+                    return await session.close()
+                return await self._start_periods(session, once_per_ms, left)
+        except Error:
+            await asyncio.wait({session.close()})
             raise
         finally:
             session.close()
-        return True
+        return False
+
+    async def _start_periods(self, session: Session, once_per_ms: int, left: float) -> bool:
+        """Releases each lease with a period, even if another one has already ended."""
+        cluster = self.sessions.cluster
+        timeout = max(left, cluster.settings.timeout)
+        have_lasted = True
+        for name, fence in self.fences.items():
+            body = {"session": session.id, "fence": fence, "once_per_ms": once_per_ms}
+            path = f"{path_of(name)}/release"
+            try:
+                await cluster.call("POST", path, body, once=True, timeout=timeout)
+            except Refused as refused:
+                if refused.code not in ("fence_stale", "session_gone"):
+                    raise
+                have_lasted = False
+        return have_lasted
 
     async def _confirm_release(self, left: float) -> None:
-        """Waits for the release, which started when the lease had `left` seconds left."""
-        if left == 0.0 or self._releasing is None:
-            if self.sessions.closed.is_set() and self._session is not None:
+        """Waits for the release, which was called when the lease had `left` seconds left."""
+        assert self._releasing is not None, "`_start_release` has run"
+        cluster = self.sessions.cluster
+        if left == 0.0 or self.lost.is_set():
+            if self.sessions.closed.is_set():
                 # Closing no longer waits for this release, and the process may be about to exit.
-                timeout = self.sessions.cluster.settings.timeout
-                await completes_within(timeout, self._session.close())
+                await completes_within(cluster.settings.timeout, self._releasing)
             raise self.loss()
         started = time.monotonic()
+        timeout = max(left, cluster.settings.timeout)
 
         def time_left() -> float:
-            return started + left + self.sessions.cluster.served_since(started) - time.monotonic()
+            return started + timeout + cluster.served_since(started) - time.monotonic()
 
         if not await completes_in_time(time_left, self._releasing):
             raise Unavailable(
@@ -579,15 +638,15 @@ class Acquisition:
     async def save(self, name: str, text: Optional[str]) -> None:
         """Writes the checkpoint of a lock, or deletes it if `text` is `None`."""
         session = self._session_for_write(name)
+        if session.state is not State.HELD:
+            raise self._ended()
 
         def request(change: dict[str, Any]) -> Operation:
-            self._check_not_ended()
-            if not session.is_live_or_mark_lost():
-                raise self.loss()
             body = {"session": session.id, "fence": self.fences[name], **change}
             return Operation("PUT", f"{path_of(name)}/checkpoint", body, once=True)
 
-        if not await cancel_on(self.lost, self._write(session, name, text, request)):
+        if not await cancel_on(self.lost, self._queue_save(name, text, request)):
+            session.lose(_ENDED_BEFORE_SAVE)
             raise self.loss()
 
     async def save_and_release(self, text: str) -> None:
@@ -596,18 +655,12 @@ class Acquisition:
         if others:
             raise Error(f"{self.options} has multiple checkpoints; call save() and then release()")
         session = self._session_for_write(name)
-        if session.releasing:
-            raise LockLost(f"{self.options} is being released")
-        if not session.is_live_or_mark_lost():
-            self._end(session)
+        if session.state is State.LOST:
+            self._end()
             return await self._confirm_release(0.0)
+        if session.state is not State.HELD:
+            raise self._ended()
 
-        session.is_held = False
-        session.releasing = create_detached_task(self._release_with(session, name, text))
-        if not await asyncio.shield(session.releasing):
-            raise self.loss()
-
-    async def _release_with(self, session: Session, name: str, text: str) -> bool:
         operations: list[Operation] = []
 
         def request(change: dict[str, Any]) -> Operation:
@@ -615,47 +668,42 @@ class Acquisition:
             operations.append(Operation("POST", f"{path_of(name)}/release", body, once=True))
             return operations[-1]
 
-        try:
-            return await self._write(session, name, text, request)
-        finally:
-            session.releasing = None
-            # The handle stays valid only if no attempt can have released the lock.
-            if session.is_live_or_mark_lost() and not operations[-1].doubts:
-                session.is_held = True
-            else:
-                session.fences.clear()
-                self._end(session)
+        async def release(saved: "asyncio.Future[bool]") -> bool:
+            try:
+                if not await saved:
+                    session.lose(_ENDED_BEFORE_SAVE)
+                return saved.result()
+            finally:
+                # The handle stays valid only if no attempt can have released the lock.
+                if self._releasing is None and not operations[-1].doubts:
+                    session.hold()
+                if session.state is State.RELEASING or not session.is_live_or_mark_lost():
+                    self._end()
 
-    def _end(self, session: Session) -> None:
+        session.start_release(create_detached_task(release(self._queue_save(name, text, request))))
+        if not await asyncio.shield(session.releasing):
+            raise self.loss()
+
+    def _end(self) -> None:
+        assert self._session is not None, "a `Lease` exists only after the grant"
         self.has_ended = True
-        self._releasing = session.close()
+        self._releasing = self._releasing or self._session.close()
 
     def _session_for_write(self, name: str) -> Session:
         if self.options.mode != "exclusive":
             raise Error(f"{self.options} is not held exclusively, so its checkpoint is read-only")
         if name not in self.options.names:
             raise ValueError(f"name must be one of {list(self.options.names)}, got {name!r}")
-        self._check_not_ended()
+        self._check_process()
         assert self._session is not None, "a `Lease` exists only after the grant"
+        self._session.is_live_or_mark_lost()
         return self._session
 
-    async def _write(
-        self,
-        session: Session,
-        name: str,
-        text: Optional[str],
-        request: Callable[[dict[str, Any]], Operation],
-    ) -> bool:
-        """Writes a checkpoint. Returns `False` if the lease had already ended."""
+    def _queue_save(
+        self, name: str, text: Optional[str], request: Callable[[dict[str, Any]], Operation]
+    ) -> "asyncio.Future[bool]":
         checkpoint = self.checkpoints.setdefault(name, Checkpoint())
-        try:
-            await checkpoint.write(self.sessions.cluster, text, request)
-        except Refused as refused:
-            if refused.code not in ("fence_stale", "session_gone"):
-                raise
-            session.lose("the lease ended before the checkpoint was saved")
-            return False
-        return True
+        return checkpoint.save(self.sessions.cluster, text, request)
 
     def loss(self) -> LockLost:
         return LockLost(f"{self.options} was lost: {self.lost.reason or 'the lease ended'}")

@@ -247,14 +247,18 @@ def call_soon(function: Callable[[], object]) -> None:
 class Call(Generic[T]):
     """A coroutine that runs in the background thread, with a result that can be waited for.
 
-    If the waiting caller is interrupted or canceled, the coroutine is canceled too.
+    If the waiting caller is interrupted or canceled, the coroutine is canceled too. It runs up to
+    its first wait before anything that is submitted later, so a release cannot overtake a save.
     """
 
     def __init__(self, coroutine: Awaitable[T]) -> None:
         self._done = done = Notice()
 
+        async def call() -> T:
+            return await coroutine
+
         def start() -> None:
-            self._task = create_task(coroutine)
+            self._task = create_task(asyncio.create_task(call(), eager_start=True))
             self._task.add_done_callback(lambda _: done._set())
 
         call_soon(start)
@@ -389,3 +393,12 @@ def _finish_at_exit() -> None:
             logged = Notice()
             thread.log_queue.put(logged._set)
             logged.wait(_EXIT_TIMEOUT)
+
+
+@atexit.register
+def _resolve_lazy_imports() -> None:
+    """Destructors and suspended `with` blocks run later, when imports no longer work."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith(f"{__package__}._"):
+            for attribute in list(vars(module)):
+                getattr(module, attribute)

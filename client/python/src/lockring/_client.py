@@ -7,13 +7,15 @@ from urllib.parse import quote
 
 from ._acquisition import LockOptions, path_of
 from ._background import Call, call_soon, can_wait, create_detached_task, run
+from ._checkpoint import let_saves_start
 from ._durations import LOCK_DELAY, MAX_HOLD, TTL, check_timeout
 from ._election import Observer
+from ._endpoints import DEFAULT_ENDPOINTS
 from ._errors import Refused
 from ._lock import Lock
 from ._ring import Member
 from ._sessions import Sessions
-from ._settings import DEFAULT_ENDPOINTS, File, Settings, read_environment
+from ._settings import File, Settings, read_environment
 from ._slots import Slots
 
 _ANY_LOCKS_MAX = 128
@@ -23,11 +25,12 @@ class Client:
     """A client for a lockring cluster.
 
     Threads, `asyncio` tasks and forked processes can share a client. Used as a context manager, the
-    client is closed at the end of the block.
+    client is closed at the end of the block. A pickled client, such as an argument of
+    `multiprocessing.Process`, arrives as a new client with the same settings and without locks.
 
-    - `endpoints`: the API addresses of all nodes or of a load balancer, as a list or a
-      comma-separated string. Behind a reverse proxy, an endpoint can include a path. The default is
-      the cluster of `lockring dev`.
+    - `endpoints`: the API addresses of all nodes or of a load balancer, as a list or as a string
+      like that in `LOCKRING_ENDPOINTS`. Behind a reverse proxy, an endpoint can include a path. The
+      default is the cluster of `lockring dev`.
     - `token`: the access token. Surrounding whitespace is ignored.
     - `token_file`: a file that contains the access token, as an alternative to `token`. The file is
       read for each request, so the token can be rotated without a restart.
@@ -162,12 +165,12 @@ class Client:
         return Observer(self._sessions(), name)
 
     def close(self) -> None:
-        """Cancels all waits in this process, and completes the releases that were requested.
+        """Cancels all waits in this process, and completes the saves and releases in progress.
 
         A lock that is still held is reported to its holder as lost and is no longer renewed. Other
         clients can acquire it once its lease is released or expires.
 
-        Subsequent calls raise `Closed`. If no node responds within the client's `timeout`, this
+        Subsequent calls raise `Closed`. If a save fails, or if the client's `timeout` passes, this
         method logs a warning and returns, and the releases continue in the background.
         """
         if can_wait():
@@ -184,7 +187,13 @@ class Client:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await Call(self._sessions().close())
+        try:
+            await let_saves_start()
+        finally:
+            await Call(self._sessions().close())
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_by_process": {}}
 
     def holders(self, name: str) -> list[dict[str, Any]]:
         """Returns the current holders of a lock, each with its `owner`, `value` and `fence`."""

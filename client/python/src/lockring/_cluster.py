@@ -46,6 +46,9 @@ _DISTANT = 600.0
 _NOT_SENT = "not sent, because too many earlier requests are still in flight"
 _BACKOFF_MIN = 0.02
 _BACKOFF_MAX = 1.0
+# For this long after a node has failed, the client does not follow other nodes that name it as the
+# leader. They may reach the node although the client does not.
+_AVOID_TIME = 10.0
 # Nodes send a heartbeat comment on each event stream every second. If a stream is silent for this
 # long, its node is paused or unreachable.
 _STREAM_IDLE_TIMEOUT = 4.0
@@ -376,7 +379,9 @@ class Cluster:
         # to any other address.
         leader = headers.get("lockring-leader", "").rstrip("/")
         if status < 500:
-            self.preferred = next((each for each in self.nodes if each.url == leader), node)
+            now = time.monotonic()
+            reachable = (each for each in self.nodes if each.avoided_until <= now)
+            self.preferred = next((each for each in reachable if each.url == leader), node)
         return Response(status, _parse(status, body), sent)
 
     async def events(self, path: str) -> AsyncGenerator[Optional[dict[str, Any]], None]:
@@ -422,6 +427,7 @@ class Cluster:
         connection can reach a different node.
         """
         node.close_idle()
+        node.avoided_until = time.monotonic() + _AVOID_TIME
         if self.preferred is node:
             self.preferred = self.nodes[(self.nodes.index(node) + 1) % len(self.nodes)]
 
@@ -443,14 +449,14 @@ class Cluster:
 
         cluster_id, generation = identity.groups()
         known_id = self.settings.cluster_id or cluster_id
-        node.is_foreign = known_id != cluster_id
+        node.is_foreign = known_id != cluster_id or int(generation) < self.settings.generation
         if all(each.is_foreign for each in self.nodes):
             raise ClusterChanged(
-                f"all nodes belong to a different cluster ({cluster_id}) from the one this client "
-                f"has been using ({known_id}); if that is intended, stop all lock holders and "
-                "create a new client"
+                f"all nodes belong to a different cluster ({identity[0]}) from the one this client "
+                f"has been using ({known_id}-{self.settings.generation}); if that is intended, "
+                "stop all lock holders and create a new client"
             )
-        if node.is_foreign or int(generation) < self.settings.generation:
+        if node.is_foreign:
             raise ConnectionError(
                 "this node belongs to a different cluster from the one this client has been using"
             )

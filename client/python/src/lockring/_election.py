@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import time
 from typing import NamedTuple, Optional
 from urllib.parse import quote
 
@@ -13,6 +14,8 @@ from ._sessions import Sessions
 
 # The delay before a failed event stream is reopened, in seconds.
 _RETRY_DELAY = 0.5
+# How often the lock is read while the stream has only the events of other locks.
+_READ_INTERVAL = 1.0
 
 
 class Leader(NamedTuple):
@@ -72,13 +75,18 @@ class Observer:
         return not self._sessions.closed.is_set()
 
     async def _read_until_changed(self) -> None:
-        """Reads the lock after each event and each heartbeat, until the leader has changed."""
+        """Reads the lock after its events and after heartbeats, until the leader has changed."""
         path = f"/v1/events?prefix={quote(self._name, safe='')}"
         events = self._sessions.cluster.events(path)
         try:
             while not await self._has_changed():
                 try:
-                    await events.asend(None)
+                    # The stream also has the events of locks with longer names, which can be so
+                    # frequent that it needs no heartbeat.
+                    next_read = time.monotonic() + _READ_INTERVAL
+                    while event := await events.asend(None):
+                        if event.get("lock") in (None, self._name) or time.monotonic() > next_read:
+                            break
                 except Unavailable:
                     await asyncio.sleep(_RETRY_DELAY)
                     events = self._sessions.cluster.events(path)

@@ -34,6 +34,8 @@ _LIFETIME_MIN = 1.0
 _STATE, _FLAGS, _START_TIME = 0, 6, 19
 # The kernel sets this flag of a thread before it closes the thread's files.
 _PF_EXITING = 0x4
+# The unit of a start time.
+_NANOSECONDS_PER_TICK = 10**7
 
 
 def directory() -> Path:
@@ -44,7 +46,7 @@ def directory() -> Path:
         raise OSError("liveness files are disabled or not supported on this system")
     user = os.geteuid()
     path = Path(parent or f"/dev/shm/lockring-{user}")
-    path.mkdir(mode=0o700, exist_ok=True)
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
     # Check the owner and mode, because any user could have created a directory with this name in
     # `/dev/shm`.
     info = path.lstat()
@@ -95,7 +97,7 @@ def _first_line(file: os.stat_result) -> bytes:
 def _process_line() -> bytes:
     """Returns the line that identifies this process, or nothing if `/proc` is not available."""
     try:
-        started = _read_stat(Path("/proc/self"))[_START_TIME].decode()
+        started = int(_read_stat(Path("/proc/self"))[_START_TIME]) - _boot_time_offset()
         return f"process {os.getpid()} {started} {os.readlink('/proc/self/ns/pid')}\n".encode()
     except OSError:
         return b""
@@ -108,16 +110,27 @@ def _is_writer_alive(text: bytes) -> bool:
         return False
     pid, started, namespace = writer.groups()
     is_in_our_namespace = _process_line().endswith(b" %s\n" % namespace)
+    started_here = int(started) + _boot_time_offset()
     # A process in a nested PID namespace has a different ID in this one.
     for process in Path("/proc").glob(pid.decode() if is_in_our_namespace else "[0-9]*"):
         with suppress(OSError):
-            if _read_stat(process)[_START_TIME] != started:
+            # The offsets are rounded, so the times can differ by a tick.
+            if abs(int(_read_stat(process)[_START_TIME]) - started_here) > 1:
                 continue
             status = (process / "status").read_bytes()
             is_writer = is_in_our_namespace or re.search(rb"(?m)^NSpid:\t.+\t%s$" % pid, status)
             if is_writer and any(map(_is_running, (process / "task").iterdir())):
                 return True
     return False
+
+
+def _boot_time_offset() -> int:
+    """Returns the ticks that this process's time namespace adds to each start time it reads."""
+    with suppress(OSError):
+        offsets = Path("/proc/self/timens_offsets").read_text()
+        if offset := re.search(r"(?m)^boottime +(-?\d+) +(\d+)", offsets):
+            return (int(offset[1]) * 10**9 + int(offset[2])) // _NANOSECONDS_PER_TICK
+    return 0
 
 
 def _is_running(thread: Path) -> bool:

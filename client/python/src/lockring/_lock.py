@@ -10,7 +10,7 @@ from typing import Any, Callable, Optional, SupportsIndex
 
 from ._acquisition import Acquisition, LockOptions
 from ._background import Call, Notice, call_soon, run
-from ._checkpoint import to_text
+from ._checkpoint import let_saves_start, to_text
 from ._durations import PERIOD, milliseconds
 from ._errors import Error, LockLost
 from ._limiter import BlockMutex
@@ -77,11 +77,12 @@ class Lease:
         return self.remaining() > 0.0
 
     def release(self) -> None:
-        """Releases the lock.
+        """Completes the saves whose calls are still waiting, and releases the lock.
 
-        Raises `LockLost` if the lease had already ended. During an outage, this method retries for
-        as long as the lease is valid, and then raises `Unavailable`. The client keeps trying in the
-        background.
+        If the newest of those saves fails, the lock is still released, and its error is raised.
+        Raises `LockLost` if the lease had already ended, or if the cluster no longer knows. During
+        an outage, this method retries for as long as the lease is valid, but at least for the
+        client's timeout, and then raises `Unavailable`. The client keeps trying in the background.
         """
         if call := self._acquisition.release():
             call.result()
@@ -94,8 +95,8 @@ class Lease:
         immediately.
 
         Raises `ValueError` unless `period` is between 1 ms and 366 days, and `LockLost` if the
-        lease had already ended. After any error, the lease is no longer valid, and the job may run
-        again within the period.
+        lease had already ended. Pending saves are completed first, as in `release`. After any
+        error, the lease is no longer valid, and the job may run again within the period.
         """
         try:
             PERIOD.check(period)
@@ -109,11 +110,12 @@ class Lease:
         """Stores a checkpoint for the next holder of the lock, and returns once it is durable.
 
         A checkpoint is a text of up to 4,096 bytes without NUL. An integer is stored as its decimal
-        text. The lock must be exclusive. With multiple locks, `name` selects one of them.
+        text. The lock must be exclusive. With multiple locks, `name` selects one of them. If a
+        newer text is saved before this one has been sent, both calls complete with its write.
 
         Raises `LockLost` if the lease has ended, and `Refused` if the storage quota is full. After
-        `Unavailable` or an interruption, the checkpoint may or may not have been saved, but it
-        never overwrites a later one.
+        `LockLost`, `Unavailable` or an interruption, the checkpoint may or may not have been saved,
+        but it never overwrites a later one.
         """
         text = to_text(checkpoint)
         run(self._acquisition.save(self.name if name is None else name, text))
@@ -143,6 +145,7 @@ class Lease:
     async def asave_and_release(self, checkpoint: str | SupportsIndex) -> None:
         """Like `save_and_release`, for `asyncio`."""
         text = to_text(checkpoint)
+        await let_saves_start()
         await Call(self._acquisition.save_and_release(text))
 
     def __copy__(self) -> "Lease":
@@ -260,6 +263,12 @@ class Lock:
             loss = self._blocks[os.getpid()]._acquisition.loss()
             self._leave_block()
             raise loss from error
+        try:
+            if not isinstance(error, GeneratorExit):
+                await let_saves_start()
+        except BaseException:
+            self._leave_block()
+            raise
         with suppress(Error) if error else nullcontext():
             if call := self._leave_block():
                 await call

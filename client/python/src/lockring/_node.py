@@ -36,6 +36,8 @@ class Node:
         self.url = url
         #: Whether the node's last response came from a different cluster.
         self.is_foreign = False
+        #: The `time.monotonic()` until which the client does not return to this node as the leader.
+        self.avoided_until = 0.0
         #: The connections of requests that are waiting for a lock, and the task that probes the
         #: node on their behalf.
         self.waiting: set[Connection] = set()

@@ -116,12 +116,12 @@ class Renewer:
         now = boot_time()
         # Iterate over a copy, because a session that is marked as lost removes itself from the set.
         sessions = [session for session in list(self._sessions) if session.is_live_or_mark_lost()]
-        if any(session.due <= now for session in sessions):
-            due = [session for session in sessions if session.batch_from <= now]
+        if any(session.schedule.due <= now for session in sessions):
+            due = [session for session in sessions if session.schedule.batch_from <= now]
             for session in due:
                 # Do not renew the session again until the attempt has succeeded or failed.
-                session.due = session.batch_from = math.inf
-                session.attempted = now
+                session.schedule.due = session.schedule.batch_from = math.inf
+                session.schedule.attempted = now
             for batch in _batches(due):
                 attempt = create_task(self._attempt(batch))
                 self._attempts.add(attempt)
@@ -151,7 +151,7 @@ class Renewer:
             requests[-1].add_done_callback(on_done)
 
         def retry(error: BaseException) -> None:
-            unrenewed = [session for session in sessions if session.renewed <= started]
+            unrenewed = [session for session in sessions if session.schedule.renewed <= started]
             self._retry(unrenewed, describe(node, error))
 
         send(node)
@@ -182,7 +182,7 @@ class Renewer:
     async def _renew(self, node: Node, sessions: list[Session]) -> None:
         started = boot_time()
         ids = [session.id for session in sessions]
-        checks = ",".join([session.check() for session in sessions])
+        checks = ",".join([session.leases.check() for session in sessions])
         content = f'{{"sessions":{to_json(ids)},"checks":[{checks}],"brief":true}}'
         request = Request("POST", "/v1/sessions/renew", {}, content)
         response = await self._cluster.send(node, request, pool="renewals")
@@ -212,8 +212,8 @@ class Renewer:
         sessions = [session for session in sessions if not session.has_ended()]
         for session in sessions:
             # Back off, to prevent a busy loop when attempts fail immediately.
-            session.batch_from = now
-            session.due = now + min(session.ttl / _BACKOFF_DIVISOR, _BACKOFF_MAX)
+            session.schedule.batch_from = now
+            session.schedule.due = now + min(session.ttl / _BACKOFF_DIVISOR, _BACKOFF_MAX)
         self._schedule_tick_for(sessions)
         # Reread the token file, in case the renewal failed because the token was rotated.
         self._cluster.settings.refresh_token()
@@ -232,7 +232,7 @@ def _batches(sessions: list[Session]) -> Iterator[list[Session]]:
     batch: list[Session] = []
     total = 0
     for session in sessions:
-        size = _SESSION_BYTES + len(session.check())
+        size = _SESSION_BYTES + len(session.leases.check())
         if batch and total + size > _REQUEST_BYTES_MAX:
             yield batch
             batch, total = [], 0

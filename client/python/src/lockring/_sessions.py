@@ -8,14 +8,15 @@ import weakref
 from contextlib import suppress
 from typing import Any, Optional
 
-from ._background import Notice, call_soon, cancel_on, completes_within, create_task, log
+from ._background import Notice, cancel_on, completes_within, create_task, log, run
 from ._batcher import ENTRIES_MAX
+from ._checkpoint import Saves, finish_saves
 from ._cluster import Cluster
 from ._durations import milliseconds
 from ._errors import Closed, Error, Refused
 from ._liveness import LivenessFile, find_dead
 from ._renewer import Renewer
-from ._session import Session, SessionKind
+from ._session import Session, SessionKind, State
 from ._settings import Settings
 
 # How long the first acquisitions wait for dead processes to be reported, in seconds.
@@ -104,38 +105,40 @@ class Sessions:
         self._liveness.remove(session.id)
 
     async def close(self) -> None:
-        """Reports the held locks as lost, and closes all other sessions.
+        """Completes pending saves, reports the held locks as lost, and closes all other sessions.
 
-        If no session is closed for the duration of the client's timeout, this method returns, and
-        the requests continue in the background.
+        After the client's timeout, this method returns, and releases continue in the background.
         """
         self.closed._set(_CLOSED_MESSAGE)
         # Stop the requests that open sessions. Only then is it known whether they were sent.
-        for session in [session for session in self._open if not session.is_open]:
+        for session in [session for session in self._open if session.state is State.OPENING]:
             session.lose(_CLOSED_MESSAGE)
+        saves = {session: session.leases.pending_saves() for session in self._open}
         await asyncio.sleep(0)
 
-        closing = []
+        holders = []
+        releases = []
         for session in list(self._open):
-            if session.is_held:
+            if session.state is State.HELD and saves[session]:
+                holders.append(create_task(_lose_after_saves(session, saves[session])))
+            elif session.state is State.RELEASING:
+                releases.append(create_task(_close_after_release(session)))
+            elif session.state in (State.HELD, State.LOST):
                 # The holder may still be working, so the session must stay in the cluster.
                 session.lose(_CLOSED_MESSAGE)
-            elif session.releasing and not session.releasing.done():
-                closing.append(create_task(_close_after(session.releasing, session)))
             else:
-                was_in_use = not session.has_ended()
-                closing.append(session.close())
-                if was_in_use:
-                    session.lost._set(_CLOSED_MESSAGE)
+                if session.state is State.OPEN:
+                    session.lose(_CLOSED_MESSAGE)
+                releases.append(session.close())
 
-        # The timeout restarts as long as at least one session was closed in the previous interval,
-        # so a client with many sessions does not give up on a healthy cluster.
-        pending = set(closing)
-        while pending:
-            done, pending = await asyncio.wait(pending, timeout=self.cluster.settings.timeout)
-            if not done:
-                break
-        if pending or any(task.exception() for task in closing):
+        timeout = self.cluster.settings.timeout
+        if holders or releases:
+            await completes_within(timeout, create_task(asyncio.wait(holders + releases)))
+        if holders:
+            for holder in holders:
+                holder.cancel()
+            await asyncio.wait(holders)
+        if any(not task.done() or task.exception() for task in releases):
             text = (
                 "the client closed before all releases were acknowledged; those locks may "
                 "remain held until their TTL expires"
@@ -178,10 +181,29 @@ class Sessions:
                 raise
 
 
-async def _close_after(release: "asyncio.Task[bool]", session: Session) -> bool:
-    """Closes a session after its release, which could otherwise lose a period or checkpoint."""
-    await asyncio.wait({release})
-    return await session.close()
+async def _lose_after_saves(session: Session, saves: list[Saves]) -> None:
+    """Reports a held lock as lost once its saves have ended, or when this task is canceled."""
+    failure: object = "the cluster did not respond in time"
+    try:
+        failure = None if await finish_saves(saves) else "the lease had ended"
+    except Error as error:
+        failure = error
+    finally:
+        if failure:
+            text = "the client closed, and the last checkpoint of %s may not have been saved: %s"
+            log(logging.WARNING, text, ", ".join(map(repr, session.leases.fences)), failure)
+        if session.state is State.HELD:
+            session.lose(_CLOSED_MESSAGE)
+
+
+async def _close_after_release(session: Session) -> bool:
+    """Waits for a release. Closing the session first would lose its period or checkpoint."""
+    while session.state is State.RELEASING:
+        await asyncio.wait({session.releasing})
+    if session.state is State.CLOSED:
+        return await session.close()
+    session.lose(_CLOSED_MESSAGE)  # The release was refused, so the holder may still be working.
+    return False
 
 
 def _instances_in_this_process() -> list[Sessions]:
@@ -196,10 +218,13 @@ async def renew_all() -> None:
 
 @atexit.register
 def _delete_files_at_exit() -> None:
-    # `atexit` handlers run in reverse order, so this one runs before the handler in `_background`,
-    # which waits for the background thread.
-    for sessions in _instances_in_this_process():
-        call_soon(sessions._liveness.delete_if_unused)
+    async def delete(files: list[LivenessFile]) -> None:
+        for file in files:
+            file.delete_if_unused()
+
+    # Wait for the result, because with lazy imports, the handler in `_background` can run first.
+    if instances := _instances_in_this_process():
+        run(delete([sessions._liveness for sessions in instances]))
 
 
 def _default_owner() -> str:

@@ -1,6 +1,5 @@
 """The settings of a client, which forked processes inherit."""
 
-import ipaddress
 import os
 import re
 import ssl
@@ -8,14 +7,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Optional, Union
-from urllib.parse import urlsplit
 
 from ._durations import check_timeout
+from ._endpoints import DEFAULT_ENDPOINTS, parse_endpoints
 from ._text import clean, cleaned_file, read_text, variable
 
 File = Union[str, "os.PathLike[str]"]
-#: The endpoints of `lockring dev`.
-DEFAULT_ENDPOINTS = "http://127.0.0.1:7420,http://127.0.0.1:7430,http://127.0.0.1:7440"
 
 
 class Tls:
@@ -29,9 +26,15 @@ class Tls:
         self._cafile = Path(cafile).absolute() if cafile else None
         self._certfile = None if certfile is None else Path(certfile).absolute()
         self._keyfile = None if keyfile is None else Path(keyfile).absolute()
-        with _hide_path("certfile or keyfile"):
-            self._loaded = self._version()
-        self._context = self._load(password=None)
+        self._loaded: list[tuple[int, int, int]] = []
+        self._load_first()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_context": None}  # An `SSLContext` cannot be pickled.
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._load_first()
 
     def context(self) -> ssl.SSLContext:
         """Returns the context for a new connection, with the last valid certificate and key."""
@@ -43,6 +46,11 @@ class Tls:
                 self._context = self._load(password="")
                 self._loaded = version
         return self._context
+
+    def _load_first(self) -> None:
+        with _hide_path("certfile or keyfile"):
+            self._loaded = self._version()
+        self._context = self._load(password=None)
 
     def _version(self) -> list[tuple[int, int, int]]:
         files = [os.stat(file) for file in (self._certfile, self._keyfile) if file is not None]
@@ -81,11 +89,11 @@ class Settings:
         keyfile: Optional[File],
         timeout: float,
     ) -> None:
-        urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        _reject_secrets(urls)
-        self.urls = [_checked_url(clean(url).rstrip("/")) for url in urls]
-        if not self.urls:
-            raise ValueError("at least one endpoint is required")
+        self.urls = parse_endpoints(
+            endpoints if isinstance(endpoints, str) else ",".join(endpoints),
+            has_token=token is not None or token_file is not None,
+            has_tls=bool(cafile or certfile or keyfile),
+        )
 
         #: The default for how long a request is retried, in seconds.
         self.timeout = check_timeout("timeout", timeout)
@@ -94,7 +102,7 @@ class Settings:
         self.cluster_id = ""
         self.generation = 0
         self.tls: Optional[Tls] = None
-        if any(url.startswith("https") for url in self.urls):
+        if any(url.startswith("https://") for url in self.urls):
             self.tls = Tls(cafile, certfile, keyfile)
 
         if token is not None and token_file is not None:
@@ -105,6 +113,9 @@ class Settings:
             self._set_token(token)
         with _hide_path("token_file"):
             self._read_token()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "cluster_id": "", "generation": 0}
 
     def refresh_token(self) -> None:
         """Rereads the token file. If the file is missing or invalid, keeps the previous token."""
@@ -132,36 +143,14 @@ def read_environment() -> dict[str, Any]:
     if bool(certfile) != bool(keyfile):
         raise ValueError("LOCKRING_CERT and LOCKRING_KEY must be set together")
 
-    has_tls = bool(cafile or certfile)
-    scheme = "https://" if has_tls else "http://"
-    urls = (variable("LOCKRING_ENDPOINTS") or DEFAULT_ENDPOINTS).replace(",", " ").split()
-    _reject_secrets(urls)
-    has_token = bool(variable("LOCKRING_TOKEN") or variable("LOCKRING_TOKEN_FILE"))
-    for url in urls:
-        if has_tls and url.startswith("http://"):
-            raise ValueError(
-                f"endpoint {url} is not encrypted, but TLS is configured; use https://"
-            )
-        if has_token and not has_tls and "://" not in url and not _is_loopback(scheme + url):
-            raise ValueError(
-                f"endpoint {url} needs a scheme; use https://{url}, or http://{url} to send the "
-                "access token unencrypted"
-            )
-
     return {
-        "endpoints": [url if "://" in url else scheme + url for url in urls],
+        "endpoints": variable("LOCKRING_ENDPOINTS") or DEFAULT_ENDPOINTS,
         "token": variable("LOCKRING_TOKEN"),
         "token_file": variable("LOCKRING_TOKEN_FILE"),
         "cafile": cafile,
         "certfile": certfile,
         "keyfile": keyfile,
     }
-
-
-def _reject_secrets(urls: list[str]) -> None:
-    """Must precede all errors that quote an endpoint. A password can contain a comma."""
-    if any(re.search("[@?#]", url) for url in urls):
-        raise ValueError("endpoint must not contain credentials, a query or a fragment (@, ? or #)")
 
 
 @contextmanager
@@ -175,14 +164,6 @@ def _hide_path(setting: str) -> Iterator[None]:
         raise
 
 
-def _is_loopback(url: str) -> bool:
-    host = urlsplit(url).hostname or ""
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
-
-
 def _read_ca(file: File) -> str:
     # `ssl` accepts only ASCII, but the comments in a CA bundle can contain other characters.
     text = read_text(Path(file)).encode("ascii", errors="ignore").decode()
@@ -190,13 +171,3 @@ def _read_ca(file: File) -> str:
     if not text:
         raise ValueError(f"{file} contains no certificate in PEM format")
     return text
-
-
-def _checked_url(url: str) -> str:
-    parts = urlsplit(url)
-    is_plain = re.fullmatch("[!-~]+", url)
-    if parts.scheme not in ("http", "https") or not parts.hostname or not is_plain:
-        raise ValueError(f"endpoint must be http[s]://HOST[:PORT][/PATH], got {url!r}")
-    if parts.port == 0:  # Reading `port` also raises `ValueError` for other invalid ports.
-        raise ValueError(f"endpoint must not use port 0, got {url!r}")
-    return url
