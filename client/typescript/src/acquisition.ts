@@ -11,11 +11,12 @@ import { debuglog } from "node:util";
 
 import { bootTime, keepAlive } from "./clock.js";
 import { ACQUIRE_ANY_PATH, type Call, Deadline, isRefused, lockPath } from "./cluster.js";
-import type { Response } from "./cluster.js";
+import { type Response, TIMEOUT_MS } from "./cluster.js";
 import { tryDescriptor, withDescriptor } from "./descriptors.js";
 import { checkDuration, checkTimeout } from "./durations.js";
 import { LockLostError, LockringError, LockTimeoutError, UnavailableError } from "./errors.js";
 import { RefusedError } from "./errors.js";
+import { ATTEMPT_MS } from "./node.js";
 import { readHolders } from "./observer.js";
 import type { LockOptions } from "./options.js";
 import type { Grant } from "./renewer.js";
@@ -39,11 +40,21 @@ const LATE_REPLACEMENTS_MAX = 2;
  * How long a failed acquisition waits for the release of the locks that it had already acquired.
  */
 const UNDO_MS_MAX = 1_000;
-const DEFAULT_TTL_MS = 10_000;
+/** The range of the exponential backoff before an acquisition starts over after a lost session. */
+const RESTART_BACKOFF_MS_MIN = 20;
+const RESTART_BACKOFF_MS_MAX = 1_000;
+/**
+ * If a grant is older than its remaining hold time divided by this number, the client asks again
+ * how much of that time remains.
+ */
+export const HOLD_REFRESH_DIVISOR = 100;
+export const DEFAULT_TTL_MS = 10_000;
 const OWNER_BYTES_MAX = 128;
 const DEFAULT_OWNER = defaultOwner();
 
-interface MultiGrant extends Pick<Grant, "hold_ends_in_ms"> {
+type HoldTime = Pick<Grant, "hold_ends_in_ms">;
+
+interface MultiGrant extends HoldTime {
   leases: Grant[];
 }
 
@@ -64,6 +75,7 @@ export class Acquisition {
   /** The `performance.now()` time at which the caller's `waitMs` elapses. */
   readonly #endsAt: number;
   readonly #deadline: Deadline;
+  #hasMissedLease = false;
 
   constructor(context: Context, kind: Kind, names: readonly string[], options: LockOptions) {
     options = {
@@ -100,6 +112,7 @@ export class Acquisition {
     if (reported) await reported;
 
     let lateReplacementsLeft = LATE_REPLACEMENTS_MAX;
+    let backoffMs = RESTART_BACKOFF_MS_MIN;
     for (;;) {
       throwIfAborted([this.#options.signal, cluster.closed]);
       const session = new Session(this.#context, label, this.#settings.ttl_ms);
@@ -118,6 +131,7 @@ export class Acquisition {
         // as soon as this call throws.
         if (session.leases > 0) await sleep(UNDO_MS_MAX, [], closed);
         if (!isCampaign) throwIfCancelled(session);
+        if (isRefused(failure, "lease_ended")) this.#recordMissedLease();
 
         const isLost = error instanceof LockLostError;
         const wasNotFree = error instanceof LockTimeoutError;
@@ -128,11 +142,18 @@ export class Acquisition {
         } else {
           // The wait time has elapsed, but a lost session does not show whether the lock is free.
           // Start over a limited number of times to find out.
-          if (!isLost || lateReplacementsLeft === 0) throw error;
+          if (!isLost) throw error;
+          if (lateReplacementsLeft === 0) {
+            const message = `the sessions that were waiting for ${label} were lost`;
+            throw new UnavailableError(message, { cause: error });
+          }
           lateReplacementsLeft--;
         }
         debug("replacing the session: %s", error);
-        if (!isCampaign && isLost) await this.#closeAndCheckCancelled(session);
+        if (!isLost) continue;
+        if (!isCampaign) await this.#closeAndCheckCancelled(session);
+        await sleep(backoffMs, [this.#options.signal, cluster.closed]).finally(keepAlive());
+        backoffMs = Math.min(2 * backoffMs, RESTART_BACKOFF_MS_MAX);
       }
     }
   }
@@ -179,9 +200,9 @@ export class Acquisition {
   async #requestAll(session: Session): Promise<void> {
     const locks = this.#names.map((lock) => ({ lock, mode: this.#options.mode }));
     const call = this.#call(session, "/v1/acquire", { locks });
-    const { body, sentAt } = await session.open<MultiGrant>(call);
-    for (const lease of body.leases) session.add(lease);
-    if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
+    const grant = await this.#refresh(session, call, await session.open<MultiGrant>(call));
+    for (const lease of grant.body.leases) session.add(lease);
+    this.#limitHold(session, grant);
   }
 
   /** Acquires the lock `name`, or without a name, any one of the locks. */
@@ -209,17 +230,56 @@ export class Acquisition {
       clearTimeout(timer);
     }
 
-    // The client counts the maximum hold time from when it sent the request, so time spent in the
-    // queue would shorten the lease. If that would cost more than 1% of the hold time, send the
-    // request again: the cluster responds immediately with the time that remains.
-    if (bootTime() - response.sentAt > (response.body.hold_ends_in_ms ?? Infinity) / 100) {
-      const again = { ...call, waitMs: 0, isQueued: false, signals: this.#signals(session) };
-      response = await session.call<Grant>(again);
+    const grant = await this.#refresh(session, call, response);
+    session.add(grant.body);
+    if (name === undefined) session.label = labelOf([grant.body.lock], "or");
+    this.#limitHold(session, grant);
+  }
+
+  /**
+   * Repeats a request whose grant has a maximum hold time and has arrived late, to learn the time
+   * that remains. The client counts that time from when it sent the request, so time spent in the
+   * queue would otherwise shorten the lease. If the request fails, returns `grant`.
+   */
+  async #refresh<Body extends HoldTime>(
+    session: Session,
+    call: Call,
+    grant: Response<Body>,
+  ): Promise<Response<Body>> {
+    const holdMs = grant.body.hold_ends_in_ms;
+    if (holdMs == null || bootTime() - grant.sentAt < holdMs / HOLD_REFRESH_DIVISOR) return grant;
+
+    // Retries must not use up the grant that they fall back on.
+    const leftMs = localDeadline(grant.sentAt, holdMs) - bootTime();
+    const affordableMs = leftMs > 0 ? Math.max(leftMs / 2, ATTEMPT_MS) : Infinity;
+    const timeoutMs = Math.min(TIMEOUT_MS, this.#deadline.leftMs, affordableMs);
+    const deadline = new Deadline(this.#context.cluster, 0, timeoutMs);
+    const signals = this.#signals(session);
+    try {
+      const again = { ...call, waitMs: 0, isQueued: false, deadline, signals };
+      const response = await session.call<Body>(again);
+      return response.status === 200 ? response : grant;
+    } catch (error) {
+      throwIfAborted(signals);
+      if (isRefused(error, "lease_ended", "session_gone")) throw error;
+      return grant;
     }
-    const { body, sentAt } = response;
-    session.add(body);
-    if (name === undefined) session.label = labelOf([body.lock], "or");
-    if (body.hold_ends_in_ms != null) limitHold(session, sentAt, body.hold_ends_in_ms);
+  }
+
+  #limitHold(session: Session, { body, sentAt }: Response<HoldTime>): void {
+    if (body.hold_ends_in_ms == null) return;
+    if (localDeadline(sentAt, body.hold_ends_in_ms) <= bootTime()) this.#recordMissedLease();
+    session.limitHold(sentAt, body.hold_ends_in_ms);
+  }
+
+  /** Fails the second time that a lease with a maximum hold time ends before its delivery. */
+  #recordMissedLease(): void {
+    if (this.#hasMissedLease) {
+      throw new LockringError(
+        "maxHoldMs elapsed before the lock could be used; increase maxHoldMs",
+      );
+    }
+    this.#hasMissedLease = this.#options.maxHoldMs !== undefined;
   }
 
   /** Resends a request that has joined the queue of a lock, until it has a result. */
@@ -265,16 +325,6 @@ export class Acquisition {
     const holders = await readHolders(cluster, name, { background: true }).catch(String);
     debug("still waiting for the lock %j, held by %O", name, holders);
   }
-}
-
-/** Applies the maximum hold time of a grant, which has `ms` left as of `sentAt`. */
-function limitHold(session: Session, sentAt: number, ms: number): void {
-  // If the hold time has already elapsed, fail with an error that is not retried. Treating this as
-  // a lost lock would make the acquisition start over indefinitely.
-  if (!session.hasEnded && localDeadline(sentAt, ms) <= bootTime()) {
-    throw new LockringError("maxHoldMs elapsed before the lock could be used; increase maxHoldMs");
-  }
-  session.limitHold(sentAt, ms);
 }
 
 /** Throws if an operator cancelled the wait by terminating its session. */

@@ -7,16 +7,16 @@
 import { setImmediate, setTimeout } from "./timers.js";
 
 /** How many requests are in flight on their own before batching starts. */
-const UNBATCHED_MAX = 8;
+export const UNBATCHED_MAX = 8;
 /** How many batches are in flight before requests accumulate for the next one. */
-const BATCHES_MAX = 4;
+export const BATCHES_MAX = 4;
 /**
  * With a distant cluster, a request could wait a whole round trip for a batch to return. After this
  * time, the queued requests therefore get an extra batch, up to `WITH_EXTRA_MAX` in flight. A full
  * queue gets none, because the cluster is then the bottleneck.
  */
-const EXTRA_DELAY_MS = 6;
-const WITH_EXTRA_MAX = 16;
+export const EXTRA_DELAY_MS = 6;
+export const WITH_EXTRA_MAX = 16;
 /** These limits keep a batch within those of the cluster. A larger request is sent on its own. */
 export const ENTRIES_MAX = 256;
 export const ENTRY_BYTES_MAX = 3_500;

@@ -24,10 +24,14 @@ export function certificateSource(options: ClientOptions): Certificates | undefi
 
 /** Creates a context in which an intermediate certificate can be the only CA. */
 function createContext(pems: Pick<ClientOptions, "ca" | "cert" | "key">): SecureContext {
-  // Node.js also accepts arrays. The newline keeps a blank CA from selecting the default CAs.
+  // Node.js also accepts arrays.
   const [ca, cert, key] = [pems.ca, pems.cert, pems.key].map((pem) =>
     pem && !Array.isArray(pem) ? `${clean(pem)}\n` : pem,
   );
+  // Node.js ignores text that is not a certificate, and would then trust no node.
+  if (typeof ca === "string" && !/-----BEGIN [A-Z0-9 ]*CERTIFICATE-----/.test(ca)) {
+    throw new TypeError("the CA (LOCKRING_CACERT or ca) contains no certificate in PEM format");
+  }
   return createSecureContext({ ca, cert, key, allowPartialTrustChain: true });
 }
 

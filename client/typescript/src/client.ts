@@ -3,7 +3,8 @@
 import { Acquisition, type Kind } from "./acquisition.js";
 import { certificateSource } from "./certificates.js";
 import { Cluster } from "./cluster.js";
-import { DEFAULT_ENDPOINTS, readEnvironment } from "./environment.js";
+import { DEFAULT_ENDPOINTS, parseEndpoints } from "./endpoints.js";
+import { readEnvironment } from "./environment.js";
 import { ClientClosedError } from "./errors.js";
 import { Liveness } from "./liveness.js";
 import { Lock } from "./lock.js";
@@ -38,18 +39,22 @@ export class Client {
   /**
    * Creates a client. Connections are opened when they are first needed.
    *
-   * `endpoints` is an array or a comma-separated list of API URLs. List all nodes, or a load
-   * balancer. A URL can include a path, such as `https://gateway/lockring`. The default is the
-   * local cluster of `lockring dev`.
+   * `endpoints` is an array of API URLs, or a string like that in `LOCKRING_ENDPOINTS`. List all
+   * nodes, or a load balancer. A URL can include a path, such as `https://gateway/lockring`. The
+   * default is the local cluster of `lockring dev`.
    */
   constructor(endpoints: string | string[] = DEFAULT_ENDPOINTS, options: ClientOptions = {}) {
     checkOptions(options);
     const { onWarning = emitWarning } = options;
-    const urls = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
     const token = tokenSource(options.token, options.tokenFile);
+    const certificates = certificateSource(options);
+    const urls = parseEndpoints([endpoints].flat().join(), {
+      hasToken: token() !== undefined,
+      hasTls: certificates !== undefined,
+    });
     // Call `onWarning` asynchronously, so that an exception in it cannot interrupt a renewal.
     const warn = (message: string): void => void Promise.resolve(message).then(onWarning);
-    const cluster = new Cluster(urls, token, certificateSource(options), this.#closed.signal, warn);
+    const cluster = new Cluster(urls, token, certificates, this.#closed.signal, warn);
     const renewer = new Renewer(cluster, warn);
     const liveness = new Liveness(cluster);
     this.#context = { cluster, renewer, liveness, sessions: new Set(), warn };
@@ -141,7 +146,7 @@ export class Client {
   }
 
   /**
-   * Closes the client, and completes the releases that were requested. Call this before
+   * Closes the client, and completes the saves and releases in progress. Call this before
    * `process.exit()`.
    *
    * A lock that is still held is reported as lost and is no longer renewed. Other clients can
@@ -151,7 +156,7 @@ export class Client {
    * members leave their rings without handing off their slots.
    *
    * During an outage, `close` stops waiting after 10 s and emits a warning. The locks then remain
-   * held until their TTL expires.
+   * held until their TTL expires. A save that fails causes a warning too.
    */
   async close(): Promise<void> {
     const { cluster, liveness, sessions } = this.#context;

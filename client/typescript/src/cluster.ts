@@ -15,15 +15,20 @@ import { Batcher, ENTRY_BYTES_MAX } from "./batcher.js";
 import type { Certificates } from "./certificates.js";
 import { keepAlive } from "./clock.js";
 import { Timeout } from "./connector.js";
+import { normalize } from "./endpoints.js";
 import { ClusterChangedError, RefusedError, UnavailableError } from "./errors.js";
 import { ATTEMPT_MS, CANNOT_SERVE, Node, type Request, type RawResponse } from "./node.js";
 import { randomId } from "./random.js";
-import { rejectSecrets } from "./secrets.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "./timers.js";
 import { abortable, sleep, type Signals, throwIfAborted, TIMER_MS_MAX } from "./waiting.js";
 
-/** The default time for which a request is retried. */
-const TIMEOUT_MS = 10_000;
+/** The default time for which a request is retried, and the time limit of `close`. */
+export const TIMEOUT_MS = 10_000;
+/**
+ * For this long after a node has failed, the client does not follow other nodes that name it as the
+ * leader. They may reach the node although the client does not.
+ */
+const AVOID_MS = 10_000;
 /** The long-polling limit: after this time, a node responds even if the request is still queued. */
 const WAIT_MS_PER_ATTEMPT = 25_000;
 /** A node confirms after at most this time that a request has joined a lock's queue. */
@@ -59,6 +64,8 @@ export interface Call extends Pick<Request, "method" | "path" | "waitMs" | "sign
    * while the client is closing.
    */
   isRelease?: boolean;
+  /** Whether the request writes a checkpoint. It also continues while the client is closing. */
+  isSave?: boolean;
 }
 
 /** One attempt of a call. It has a node once it is about to be sent. */
@@ -115,7 +122,7 @@ export class Cluster {
   readonly #batcher = new Batcher<BatchEntry>((entries) => this.#sendBatch(entries));
   /** The release calls in progress, which `close` waits for. */
   readonly #releases = new Set<Promise<unknown>>();
-  /** Aborts the release calls when `close` times out. */
+  /** Aborts the releases and saves when `close` times out. */
   #releasesAbandoned = new AbortController();
   /** Whether a release has failed while the client was closing. */
   #hasFailedToClose = false;
@@ -134,9 +141,7 @@ export class Cluster {
     readonly closed: AbortSignal,
     readonly warn?: (message: string) => void,
   ) {
-    if (endpoints.length === 0) throw new TypeError("at least one endpoint is required");
-    rejectSecrets(endpoints.join());
-    this.nodes = endpoints.map((endpoint) => new Node(endpoint.trim(), certificates));
+    this.nodes = endpoints.map((endpoint) => new Node(endpoint, certificates));
     this.preferred = this.nodes[0];
     this.#token = token;
     for (const node of this.nodes) node.connector.lookUp();
@@ -163,7 +168,7 @@ export class Cluster {
   async call<Body>(call: Call): Promise<Response<Body>> {
     const signals = [
       ...(call.signals ?? []),
-      call.isRelease ? this.#releasesAbandoned.signal : this.closed,
+      call.isRelease || call.isSave ? this.#releasesAbandoned.signal : this.closed,
     ];
     const allowExit = call.background ? undefined : keepAlive();
     const response = this.#retry<Body>(call, signals);
@@ -183,20 +188,13 @@ export class Cluster {
     }
   }
 
-  /**
-   * Waits for `closing` and for all releases in progress. Aborts the releases if the cluster serves
-   * no request for 10 s.
-   */
+  /** Waits for `closing` and for all releases in progress. Aborts the requests after 10 s. */
   async close(closing: Promise<void>): Promise<void> {
-    const check = (): void => {
-      const leftMs = this.#lastServedAt + TIMEOUT_MS - performance.now();
-      if (leftMs > 0) timer = setTimeout(check, leftMs);
-      else
-        this.#releasesAbandoned.abort(
-          new UnavailableError("timed out waiting for the cluster to acknowledge the release"),
-        );
+    const abandon = (): void => {
+      const message = "the client closed before the cluster acknowledged the request";
+      this.#releasesAbandoned.abort(new UnavailableError(message));
     };
-    let timer = setTimeout(check, TIMEOUT_MS);
+    const timer = setTimeout(abandon, TIMEOUT_MS);
     await closing;
     await Promise.allSettled(this.#releases);
     clearTimeout(timer);
@@ -209,10 +207,10 @@ export class Cluster {
         "the client closed before all releases were acknowledged; those locks may " +
           "remain held until their TTL expires",
       );
-      // Node.js prints warnings on a later tick. Yield first, because the application may exit as
-      // soon as `close` returns.
-      await new Promise((resolve) => setImmediate(resolve));
     }
+    // Node.js prints warnings on a later tick. Yield first, because the application may exit as
+    // soon as `close` returns.
+    await new Promise((resolve) => setImmediate(resolve));
   }
 
   async #retry<Body>(call: Call, signals: Signals): Promise<Response<Body>> {
@@ -249,8 +247,8 @@ export class Cluster {
         // Do not overwrite a node's earlier error with a timeout. A timeout is less informative,
         // and the last attempt often times out only because the deadline is so close.
         if (!(error instanceof Timeout && failures.has(node))) failures.set(node, error as Error);
-        // If the deadline passed before the attempt was sent, the node is not at fault.
-        if (attempt.node) this.avoid(node);
+        // The node is not at fault for a quota, or if the deadline passed before the attempt.
+        if (attempt.node && !isRefused(error, "limit")) this.avoid(node);
         if (!this.nodes.some(mayBeOurs)) {
           throw new ClusterChangedError(
             "all nodes belong to a different cluster from the one this client has been " +
@@ -379,7 +377,7 @@ export class Cluster {
 
     // Follow the leader only if it is a configured endpoint. Requests carry the access token, which
     // must not be sent to any other address.
-    const leader = this.nodes.find(({ url }) => url === headers["lockring-leader"]);
+    const leader = this.#nodeAt(headers["lockring-leader"]);
     // Without a known leader, prefer the node that responded, except after a renewal. A renewal
     // response can arrive very late, in which case its node is a poor choice.
     this.preferred = leader ?? (request.isRenewal ? this.preferred : node);
@@ -388,6 +386,14 @@ export class Cluster {
 
     if (status >= 400) throw new RefusedError(status, body);
     return { status, body, sentAt };
+  }
+
+  /** Returns the node with this address, unless the node has failed recently. */
+  #nodeAt(address: unknown): Node | undefined {
+    const url = typeof address === "string" && URL.parse(address);
+    const normalized = url && normalize(url);
+    const node = this.nodes.find((node) => node.url === normalized);
+    return node && node.avoidedUntil <= performance.now() ? node : undefined;
   }
 
   /**
@@ -415,6 +421,7 @@ export class Cluster {
    * have enough time to wait for a failed node to time out.
    */
   avoid(node: Node): void {
+    node.avoidedUntil = performance.now() + AVOID_MS;
     if (this.preferred !== node) return;
     this.preferred = this.nodes[(this.nodes.indexOf(node) + 1) % this.nodes.length];
   }

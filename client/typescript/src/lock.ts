@@ -95,11 +95,12 @@ export class Lock {
   /**
    * Stores a checkpoint for the next holder of the lock, and resolves once it is durable. A
    * checkpoint is a text of up to 4,096 bytes without NUL. An integer is stored as its decimal
-   * text. The lock must be exclusive. Concurrent calls take effect in their order.
+   * text. The lock must be exclusive. If a newer text is saved before this one has been sent, both
+   * calls complete with its write.
    *
    * Throws a `LockLostError` if the lease has ended, and a `RefusedError` if the storage quota is
-   * full. After an `UnavailableError` or an abort, the checkpoint may or may not have been saved,
-   * but it never overwrites a later one.
+   * full. After a `LockLostError`, an `UnavailableError` or an abort, the checkpoint may or may not
+   * have been saved, but it never overwrites a later one.
    */
   async save(checkpoint: CheckpointValue, options: SaveOptions = {}): Promise<void> {
     await this.#save(toText(checkpoint), options);
@@ -155,11 +156,13 @@ export class Lock {
   }
 
   /**
-   * Releases the lock. During an outage, the release is retried until the lease has ended.
+   * Completes the saves whose calls are still waiting, and releases the lock. If the newest of
+   * those saves fails, the lock is released without a period, and this method throws the error.
    *
-   * Throws a `LockLostError` if the lock had already been lost. Throws an `UnavailableError` if no
-   * node acknowledged the release, in which case the lock becomes free when its TTL expires. If
-   * the options are invalid, releases the lock without a period, and then throws.
+   * Throws a `LockLostError` if the lock had already been lost, or if the cluster no longer knows.
+   * During an outage, the release is retried until the lease has ended, but at least for 10 s. It
+   * then throws an `UnavailableError`, and the lock becomes free when its TTL expires. If the
+   * options are invalid, releases the lock without a period, and then throws.
    */
   async release(options: ReleaseOptions = {}): Promise<void> {
     this.#isWatched = true;
@@ -182,14 +185,22 @@ export class Lock {
    * If the lock was lost, this throws a `LockLostError`, but only if the application has neither
    * read `signal` nor called `release`. An application that did either can detect the loss itself,
    * and throwing here could mask an error from the block.
+   *
+   * If a pending save fails, this throws its error. Any other failure only causes a warning,
+   * because the lease then expires with its TTL.
    */
   async [Symbol.asyncDispose](): Promise<void> {
     const isWatched = this.#isWatched;
-    try {
-      await this.release();
-    } catch (error) {
-      // Ignore other errors. If no node acknowledged the release, the lease expires with its TTL.
-      if (error instanceof LockLostError && !isWatched) throw error;
+    const wasReleased = this.#session.isClosed;
+    const saves = wasReleased ? undefined : this.#session.finishSaves();
+    const [saved, released] = await Promise.allSettled([saves, this.release()]);
+    if (saved.status === "rejected") throw saved.reason;
+    if (released.status === "fulfilled") return;
+
+    if (released.reason instanceof LockLostError) {
+      if (!isWatched) throw released.reason;
+    } else if (!wasReleased) {
+      this.#session.warnOfFailedRelease(released.reason);
     }
   }
 }

@@ -25,7 +25,7 @@ const IDLE_MS_MAX = 30_000;
 const IDLE_CONNECTIONS_MAX = 96;
 /** The number of connections for requests that can neither wait nor be batched, such as reads. */
 const LIMITED_CONNECTIONS_MAX = 32;
-const PROBE_INTERVAL_MS = 1_000;
+export const PROBE_INTERVAL_MS = 1_000;
 /** The descriptors needed for a DNS lookup and concurrent connection attempts to its addresses. */
 const DESCRIPTORS_TO_CONNECT = 4;
 
@@ -71,6 +71,8 @@ type Options = http.ClientRequestArgs & { signals?: Signals };
 export class Node {
   readonly url: string;
   readonly connector: Connector;
+  /** The `performance.now()` time until which the client does not follow a hint to this node. */
+  avoidedUntil = 0;
   readonly #host: string;
   readonly #origin: http.RequestOptions;
   /** The endpoint's path, which is prepended to the path of each request. Usually empty. */
@@ -84,21 +86,13 @@ export class Node {
   readonly #waiting = new Set<(error: unknown) => void>();
   #isProbing = false;
 
+  /** `endpoint` is a result of `parseEndpoints`. */
   constructor(endpoint: string, certificates: Certificates | undefined) {
-    const url = URL.canParse(endpoint) ? new URL(endpoint) : undefined;
-    if (url?.protocol !== "http:" && url?.protocol !== "https:") {
-      const expected = "endpoint must be http://HOST:PORT or https://HOST:PORT";
-      throw new TypeError(`${expected}, got ${endpoint}`);
-    }
-    if (url.protocol === "http:" && certificates) {
-      throw new TypeError(
-        `endpoint ${endpoint} is not encrypted, but TLS is configured; use https://`,
-      );
-    }
+    const url = new URL(endpoint);
     this.#host = url.host;
     this.#origin = urlToHttpOptions(new URL(url.origin));
     this.#prefix = url.pathname.replace(/\/+$/, "");
-    this.url = url.origin + this.#prefix;
+    this.url = endpoint;
     this.connector = new Connector(url, certificates);
     this.#requests = new Pool(url.protocol, this.connector);
     this.renewals = new Pool(url.protocol, this.connector);

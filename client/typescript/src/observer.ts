@@ -12,7 +12,7 @@ import { sleep, type Signals } from "./waiting.js";
 
 const READ_INTERVAL_MS = 2_000;
 /** The idle timeout of the event stream. The node sends a comment every second as a heartbeat. */
-const STREAM_IDLE_MS_MAX = 4_000;
+export const STREAM_IDLE_MS_MAX = 4_000;
 const RECONNECT_DELAY_MS = 1_000;
 
 /** A holder of a lock. */

@@ -11,12 +11,14 @@ const FLAGS = 6;
 const START_TIME = 19;
 /** The kernel sets this flag of a thread before it closes the thread's files. */
 const PF_EXITING = 0x4;
+/** The unit of a start time. */
+const TICKS_PER_SECOND = 100;
 
 /** Returns the line that identifies this process, or nothing if `/proc` is not available. */
 export function processLine(): string {
-  const started = readStat("/proc/self")?.[START_TIME];
+  const started = startTime("/proc/self") - bootTimeOffset();
   const namespace = ownNamespace();
-  return started && namespace ? `process ${process.pid} ${started} ${namespace}\n` : "";
+  return started >= 0 && namespace ? `process ${process.pid} ${started} ${namespace}\n` : "";
 }
 
 /** Whether the process that wrote a liveness file can be seen alive. */
@@ -24,13 +26,27 @@ export function isWriterAlive(text: string): boolean {
   const writer = /^process (\d+) (\d+) (\S+)$/m.exec(text);
   if (!writer) return false;
   const [, pid, started, namespace] = writer;
+  const startedHere = Number(started) + bootTimeOffset();
+  // The offsets are rounded, so the times can differ by a tick.
   const isAlive = (directory: string): boolean =>
-    readStat(directory)?.[START_TIME] === started && list(`${directory}/task`).some(isRunning);
+    Math.abs(startTime(directory) - startedHere) <= 1 && list(`${directory}/task`).some(isRunning);
   if (namespace === ownNamespace()) return isAlive(`/proc/${pid}`);
 
   // A process in a nested PID namespace has a different ID in this one.
   const ids = new RegExp(`^NSpid:\\t.+\\t${pid}$`, "m");
   return list("/proc").some((it) => isAlive(it) && ids.test(read(`${it}/status`) ?? ""));
+}
+
+/** Returns NaN if the process does not exist. */
+function startTime(directory: string): number {
+  return Number(readStat(directory)?.[START_TIME]);
+}
+
+/** Returns the ticks that this process's time namespace adds to each start time that it reads. */
+function bootTimeOffset(): number {
+  const offset = /^boottime +(-?\d+) +(\d+)/m.exec(read("/proc/self/timens_offsets") ?? "");
+  const [seconds, nanoseconds] = offset ? offset.slice(1).map(Number) : [0, 0];
+  return seconds * TICKS_PER_SECOND + Math.floor((nanoseconds * TICKS_PER_SECOND) / 1e9);
 }
 
 function isRunning(thread: string): boolean {

@@ -20,21 +20,27 @@ import { type Signals, sleep } from "./waiting.js";
  * The size limit of a request, and the bytes that a session counts in addition to its check. The
  * latter is high enough that a request also stays within the limit of 8,192 sessions.
  */
-const REQUEST_BYTES_MAX = 1024 * 1024;
-const SESSION_BYTES = 128;
+export const REQUEST_BYTES_MAX = 1024 * 1024;
+export const SESSION_BYTES = 128;
 /**
  * The maximum number of hedged requests for one late request. An attempt sends at most one for each
  * `HEDGE_INTERVAL_MS` in its timeout, and with multiple endpoints, one to each of the others.
  */
-const HEDGES_MAX = 8;
-const HEDGE_INTERVAL_MS = 100;
+export const HEDGES_MAX = 8;
+export const HEDGE_INTERVAL_MS = 100;
 /**
  * A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake, and
  * a node that resumes after a stall skips those of closed connections.
  */
-const OPEN_HEDGES_MAX = 3;
+export const OPEN_HEDGES_MAX = 3;
+/**
+ * A session is due after a third of its TTL. After a sixth, the session is renewed early if another
+ * session is due, so that both share one request.
+ */
+export const DUE_DIVISOR = 3;
+export const JOINS_DIVISOR = 6;
 /** An attempt times out after `ttlMs / TIMEOUT_DIVISOR`, up to `ATTEMPT_MS`. */
-const TIMEOUT_DIVISOR = 6;
+export const TIMEOUT_DIVISOR = 6;
 /** The backoff after a failed renewal is `ttlMs / BACKOFF_DIVISOR`, up to `BACKOFF_MS_MAX`. */
 const BACKOFF_DIVISOR = 24;
 /**
@@ -316,17 +322,14 @@ export class Renewer {
     return { kind: body.sessions.some(({ error }) => error) ? "rejected" : "renewed" };
   }
 
-  /**
-   * Schedules the next renewal. A session is due after a third of its TTL. After a sixth, the
-   * session is renewed early if another session is due, so that both share one request.
-   */
+  /** Schedules the next renewal. */
   #succeeded(schedule: Schedule, sentAt: number): void {
     schedule.renewedAt = Math.max(schedule.renewedAt, sentAt);
     // Leave the schedule to the latest attempt. If a late request caused both a retry and the next
     // renewal, the requests to a slow cluster would multiply.
     if (sentAt < schedule.attemptedAt) return;
-    schedule.batchFrom = schedule.renewedAt + schedule.session.ttlMs / 6;
-    schedule.dueAt = schedule.renewedAt + schedule.session.ttlMs / 3;
+    schedule.batchFrom = schedule.renewedAt + schedule.session.ttlMs / JOINS_DIVISOR;
+    schedule.dueAt = schedule.renewedAt + schedule.session.ttlMs / DUE_DIVISOR;
     this.#wakeAt(schedule.dueAt);
   }
 }

@@ -4,12 +4,6 @@ import fs from "node:fs";
 
 import { clean } from "./text.js";
 
-/** Must precede all errors that quote an endpoint. A password can contain a comma. */
-export function rejectSecrets(endpoints: string): void {
-  if (!/[@?#]/.test(endpoints)) return;
-  throw new TypeError("endpoint must not contain credentials, a query or a fragment (@, ? or #)");
-}
-
 /** Reads and cleans a file. An error omits the path, which by mistake may be the secret itself. */
 export function readSecret(what: string, path: string): string {
   try {

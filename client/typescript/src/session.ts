@@ -5,24 +5,30 @@
  * other, and closing the session undoes anything that a request without a response may have done.
  *
  * The client tracks a local deadline for the session, which always passes before the session
- * expires in the cluster: the TTL is counted from before the renewal was sent, and is reduced by 1%
- * to allow for clock drift. Once the local deadline has passed, the session is treated as lost,
- * even if a later renewal would succeed.
+ * expires in the cluster: the TTL is counted from before the renewal was sent, and is reduced by an
+ * allowance for a slow clock. Once the local deadline has passed, the session is treated as
+ * lost, even if a later renewal would succeed.
  */
 
 import { Checkpoint } from "./checkpoint.js";
 import { bootTime, checkAt } from "./clock.js";
 import { type Call, type Cluster, isRefused, lockPath, type Response } from "./cluster.js";
+import { TIMEOUT_MS } from "./cluster.js";
 import { LockLostError, LockReleasedError, LockRevokedError, UnavailableError } from "./errors.js";
 import type { Liveness } from "./liveness.js";
 import { randomId } from "./random.js";
 import type { Grant, LeaseCheck, Renewable, Renewal, Renewer } from "./renewer.js";
 import { clearTimeout, setTimeout } from "./timers.js";
-import { abortable, TIMER_MS_MAX } from "./waiting.js";
+import { type Signals, TIMER_MS_MAX } from "./waiting.js";
 
-/** The fraction that is subtracted from durations to allow for clock drift. */
+/**
+ * The allowance for a slow clock is the sum of two fractions of the reported time. The first covers
+ * drift. The second covers a time daemon that slews the clock, which it does only for a while.
+ */
 const DRIFT = 0.01;
-/** The minimum time for which a release is retried, even if the local deadline has passed. */
+const SLEW = 0.09;
+const SLEW_MS_MAX = 10_000;
+/** The minimum time for which the client waits to close a session that it has given up. */
 const CLOSE_MS_MIN = 1_000;
 /** How long the client keeps trying to close a session in the background during an outage. */
 const CLOSE_MS_MAX = 3_600_000;
@@ -44,7 +50,7 @@ export interface OpenResponse {
 }
 
 interface CloseResponse {
-  released_total: number;
+  broken_fence?: number | null;
 }
 
 export class Session implements Renewable {
@@ -75,6 +81,8 @@ export class Session implements Renewable {
   // Most applications never read the signals, so they are created on demand.
   #ended?: AbortController;
   #revoked?: AbortController;
+  /** Aborts the saves after a loss. Unlike `#ended`, it lets them finish during a release. */
+  #saves?: AbortController;
   /** The local deadline, as a `bootTime` value. Each successful renewal extends it. */
   #expiresAt = Infinity;
   /**
@@ -85,6 +93,8 @@ export class Session implements Renewable {
   #timer?: NodeJS.Timeout;
   #isLost = false;
   #closed?: Promise<void>;
+  /** The period with which the release has begun. */
+  #oncePerMs?: number;
   /** Set while a release with a checkpoint is in progress. Never rejects. */
   #lastWrite?: Promise<unknown>;
   /**
@@ -116,11 +126,16 @@ export class Session implements Renewable {
     if (!this.#ending && bootTime() >= this.#endsAt) {
       const hardDeadline =
         this.#hardDeadline?.endsAt === this.#endsAt ? this.#hardDeadline : undefined;
-      this.#lose(
+      this.#lapse(
         hardDeadline?.error ?? this.#lostError("the session could not be renewed within its TTL"),
       );
     }
     return this.#ending !== undefined;
+  }
+
+  /** Whether the client has begun to close the session. */
+  get isClosed(): boolean {
+    return this.#closed !== undefined;
   }
 
   /** Aborts when the session has ended. */
@@ -193,10 +208,10 @@ export class Session implements Renewable {
     this.cause ??= renewal.cause;
     // A loss is final even if this renewal succeeded: the holder may already have stopped its work.
     if (this.hasEnded) return;
-    if (renewal.cause) return this.#lose(this.#lostError(`the session ended: ${renewal.cause}`));
-    if (renewal.missing?.length && !this.#lastWrite) {
+    if (renewal.cause) return this.#lapse(this.#lostError(`the session ended: ${renewal.cause}`));
+    if (renewal.missing?.length) {
       const reason = "the lease no longer exists, usually because an operator broke the lock";
-      return this.#lose(this.#lostError(reason));
+      return this.#lapse(this.#lostError(reason));
     }
 
     this.#expiresAt = Math.max(this.#expiresAt, localDeadline(sentAt, renewal.expires_in_ms));
@@ -223,13 +238,27 @@ export class Session implements Renewable {
   }
 
   /** Writes the checkpoint of a lock, or deletes it if `text` is `undefined`. */
-  save(name: string, text: string | undefined, signal?: AbortSignal): Promise<void> {
-    const signals = [this.signal, signal];
-    const written = this.#write(name, text, (change) => {
+  async save(name: string, text: string | undefined, signal?: AbortSignal): Promise<void> {
+    this.signal.throwIfAborted();
+    if (this.#lastWrite) throw new LockReleasedError(`${this.label} is being released`);
+    const signals = [(this.#saves ??= new AbortController()).signal, signal];
+    await this.#write(name, text, signals, (change) => {
       const body = { session: this.id, fence: this.fences.get(name), ...change };
-      return { method: "PUT", path: `${lockPath(name)}/checkpoint`, body, signals };
+      return { method: "PUT", path: `${lockPath(name)}/checkpoint`, body, isSave: true };
     });
-    return abortable(written, signals);
+  }
+
+  /**
+   * Waits for the newest save of each lock whose call is still waiting, and throws the first of
+   * their errors. Returns `undefined` if there are no such saves.
+   */
+  finishSaves(): Promise<void> | undefined {
+    const pending = [...(this.checkpoints?.values() ?? [])].filter((it) => it.hasPendingSaves);
+    if (pending.length === 0) return undefined;
+    return Promise.allSettled(pending.map((it) => it.finishSaves())).then((results) => {
+      const failure = results.find((result) => result.status === "rejected");
+      if (failure) throw this.#toSaveError(failure.reason);
+    });
   }
 
   /** Releases the only lock with a last write. If that is refused, the lock stays held. */
@@ -241,14 +270,13 @@ export class Session implements Renewable {
     }
 
     let call!: Call;
-    const released = this.#write(name, text, (checkpoint) => {
+    const released = this.#write(name, text, [], (checkpoint) => {
       const body = { session: this.id, fence: this.fences.get(name), checkpoint };
       return (call = { method: "POST", path: `${lockPath(name)}/release`, body, isRelease: true });
     }).finally(() => {
       this.#lastWrite = undefined;
       // The lock stays valid only if no attempt can have released it.
       if (!this.hasEnded && !call.doubts) return;
-      this.fences.clear();
       this.#close().catch(() => undefined);
       this.#finish();
     });
@@ -259,18 +287,23 @@ export class Session implements Renewable {
   async #write(
     name: string,
     text: string | undefined,
+    signals: Signals,
     request: (change: object) => Call,
   ): Promise<void> {
     const checkpoint = this.checkpoints?.get(name) ?? new Checkpoint();
     (this.checkpoints ??= new Map()).set(name, checkpoint);
     try {
-      await checkpoint.write(this.#context.cluster, text, request);
-    } catch (error) {
-      if (!isRefused(error, "fence_stale", "session_gone")) throw error;
-      const loss = this.#lostError("the lease ended before the checkpoint was saved");
-      this.#lose(loss);
-      throw loss;
+      await checkpoint.save(this.#context.cluster, text, request, signals);
+    } catch (failure) {
+      const error = this.#toSaveError(failure);
+      if (error !== failure) this.#lose(error as LockLostError);
+      throw error;
     }
+  }
+
+  #toSaveError(error: unknown): unknown {
+    if (!isRefused(error, "fence_stale", "session_gone")) return error;
+    return this.#lostError("the lease ended before the save was confirmed");
   }
 
   /** Records that a lease reaches its maximum hold time `ms` after `sentAt`. */
@@ -290,7 +323,11 @@ export class Session implements Renewable {
       if (this.#context.cluster.closed.aborted) await abandoned;
       throw reason;
     }
-    const closed = this.#close(oncePerMs);
+    if (oncePerMs !== undefined && (this.#closed || this.#lastWrite) && !this.#oncePerMs) {
+      throw new LockReleasedError(`${this.label} was already released without a period`);
+    }
+    this.#oncePerMs ??= oncePerMs;
+    const closed = this.#close();
     // `#close` has not sent its request yet, so the signal aborts before the lock is free. An abort
     // listener that calls `release` again waits for the same `#closed` promise.
     this.#finish();
@@ -303,8 +340,10 @@ export class Session implements Renewable {
     await this.#close().catch(() => undefined);
   }
 
-  /** Closes the session, unless its holder may still be working. Never rejects. */
+  /** Finishes the saves, and closes the session unless its holder may still be working. */
   async onClientClosed(reason: unknown): Promise<void> {
+    const saved = this.#closed ? undefined : this.finishSaves();
+    if (saved) await saved.catch((error: Error) => this.#warnOfFailedSave(error));
     if (this.#lastWrite) await this.#lastWrite;
     if (this.isHeld && !this.#closed) {
       this.#lose(
@@ -334,6 +373,10 @@ export class Session implements Renewable {
     );
   }
 
+  warnOfFailedRelease({ message }: Error): void {
+    this.#context.warn(`${this.label} may remain held until its TTL expires: ${message}`);
+  }
+
   #shorten(endsAt: number, error: LockLostError): void {
     if (this.#hardDeadline && this.#hardDeadline.endsAt <= endsAt) return;
     this.#hardDeadline = { endsAt, error };
@@ -350,11 +393,26 @@ export class Session implements Renewable {
     return new LockLostError(`${this.label} was lost: ${reason}`);
   }
 
+  #warnOfFailedSave({ message }: Error): void {
+    this.#context.warn(
+      `the client closed, and the last checkpoint of ${this.label} may not have been saved: ` +
+        message,
+    );
+  }
+
+  /** Handles the end of a lease. Once a release has been called, only its response shows a loss. */
+  #lapse(error: LockLostError): void {
+    if (!this.#lastWrite) return this.#lose(error);
+    this.#stopRenewing();
+    this.#finish();
+  }
+
   #lose(error: LockLostError): void {
     if (this.#closed || this.#ending) return;
     this.#isLost = true;
     this.#stopRenewing();
     if (this.isHeld) this.#context.warn(error.message);
+    this.#saves?.abort(error);
     this.#finish(error);
   }
 
@@ -371,34 +429,48 @@ export class Session implements Renewable {
     this.#context.renewer.remove(this);
   }
 
-  #close(oncePerMs?: number): Promise<void> {
-    this.#stopRenewing();
-    this.#closed ??= this.#end(oncePerMs).finally(() => this.#context.sessions.delete(this));
+  #close(): Promise<void> {
+    this.#closed ??= this.#end().finally(() => this.#context.sessions.delete(this));
     return this.#closed;
   }
 
-  /** Closes the session. That releases the locks, but cannot start a once-per period. */
-  async #end(oncePerMs?: number): Promise<void> {
-    // This always yields, which lets the caller abort the signal first.
-    await this.#lastWrite;
-    if (!this.#opening?.doubts) return this.#context.liveness.remove(this.id);
-    if (oncePerMs === undefined) return this.#delete();
+  /** Finishes the saves, starts the once-per period if there is one, and closes the session. */
+  async #end(): Promise<void> {
+    const saved = this.finishSaves();
+    if (!saved) this.#stopRenewing();
     try {
-      for (const [name, fence] of this.fences) {
-        const body = { session: this.id, fence, once_per_ms: oncePerMs };
-        await this.#sendRelease({ method: "POST", path: `${lockPath(name)}/release`, body });
-      }
+      // This always yields, which lets the caller abort the signal first.
+      await saved?.finally(() => this.#stopRenewing());
+      if (this.#oncePerMs !== undefined) await this.#startPeriods(this.#oncePerMs);
     } catch (error) {
-      if (!isRefused(error, "fence_stale", "session_gone")) throw error;
-      throw new LockLostError(`${this.label} was lost before it was released`, { cause: error });
-    } finally {
       await this.#delete().catch(() => undefined);
+      throw error;
     }
+
+    if (!this.#opening?.doubts) return this.#context.liveness.remove(this.id);
+    // After the releases with a period, the session has no lease that could be lost.
+    if (this.#oncePerMs !== undefined) return await this.#delete().catch(() => undefined);
+    await this.#delete();
+  }
+
+  /** Releases each lease with a period, even if another one has already ended. */
+  async #startPeriods(oncePerMs: number): Promise<void> {
+    let cause;
+    for (const [name, fence] of this.fences) {
+      const body = { session: this.id, fence, once_per_ms: oncePerMs };
+      try {
+        await this.#sendRelease({ method: "POST", path: `${lockPath(name)}/release`, body });
+      } catch (error) {
+        if (!isRefused(error, "fence_stale", "session_gone")) throw error;
+        cause ??= error;
+      }
+    }
+    if (cause) throw new LockLostError(`${this.label} was lost before it was released`, { cause });
   }
 
   /**
    * Closes the session in the cluster, which releases its leases and cancels its queued request.
-   * Throws a `LockLostError` if the response shows that a lease had already been lost.
+   * Throws a `LockLostError` unless the response confirms that no lease was taken away.
    */
   async #delete(): Promise<void> {
     // Without `gave_up`, the cluster would treat a lost lock as released, and skip the lock delay.
@@ -406,7 +478,7 @@ export class Session implements Renewable {
     const call = { method: "DELETE", path: `/v1/sessions/${this.id}${query}` } as const;
     try {
       const { body } = await this.#sendRelease<CloseResponse>(call);
-      if (body.released_total >= this.leases) return;
+      if (body.broken_fence == null) return;
     } catch (error) {
       if (error instanceof UnavailableError) {
         // An outage can postpone the session's expiry, so the session may outlive its local
@@ -423,9 +495,10 @@ export class Session implements Renewable {
     throw new LockLostError(`${this.label} was lost before it was released`);
   }
 
-  /** Sends a release or close request, and retries it until the session's local deadline. */
+  /** Sends a release or close request, and retries it at least until the local deadline. */
   #sendRelease<Body>(call: Call): Promise<Response<Body>> {
-    const timeoutMs = Math.max(this.isOpen ? this.#endsAt - bootTime() : 0, CLOSE_MS_MIN);
+    const timeoutMsMin = this.isHeld && !this.#isLost ? TIMEOUT_MS : CLOSE_MS_MIN;
+    const timeoutMs = Math.max(this.isOpen ? this.#endsAt - bootTime() : 0, timeoutMsMin);
     return this.call<Body>({ timeoutMs, isRelease: true, ...call });
   }
 }
@@ -438,13 +511,14 @@ function endedDuringRelease(error: unknown): boolean {
   // The cause is `closed` if an earlier attempt closed the session and the cluster has since
   // discarded that attempt's idempotency key.
   const causes: unknown[] = ["closed", "expired"];
-  return isRefused(error, "session_gone") && causes.includes(error.problem.cause);
+  if (!isRefused(error, "session_gone")) return false;
+  return causes.includes(error.problem.cause) && error.problem.broken_fence == null;
 }
 
 /**
  * Converts a duration from a response to a local deadline. The duration is counted from when the
- * request was sent, and is shortened to allow for clock drift.
+ * request was sent, and is shortened to allow for a slow clock.
  */
 export function localDeadline(sentAt: number, ms: number): number {
-  return sentAt + ms * (1 - DRIFT);
+  return sentAt + ms - ms * DRIFT - Math.min(ms * SLEW, SLEW_MS_MAX);
 }

@@ -46,7 +46,7 @@ it("accepts files and variables as they are pasted", async (test) => {
     process.env[`LOCKRING_${name}`] = pasted(value);
   }
   const { endpoints, options } = readEnvironment();
-  assert.deepEqual(endpoints, ["https://127.0.0.1:1"]);
+  assert.equal(endpoints, "127.0.0.1:1");
   assert.equal(tokenSource(options.token, options.tokenFile)(), "secret");
 
   const secureContext = certificateSource(options)();
@@ -54,4 +54,10 @@ it("accepts files and variables as they are pasted", async (test) => {
   await once(socket, "secureConnect");
   assert.ok(socket.authorized);
   socket.end();
+});
+
+it("refuses a CA that contains no certificate", () => {
+  for (const ca of [Buffer.alloc(0), " \n", "some text"]) {
+    assert.throws(() => certificateSource({ ca }), /contains no certificate/);
+  }
 });

@@ -58,6 +58,47 @@ describe("checkpoints", () => {
     assert.equal(await stored("aborted"), "new");
   });
 
+  it("completes the saves of a block, and throws if the newest one fails", async () => {
+    const proxy = await startProxy(endpoints[0], (request, forward) =>
+      request.content.includes('"fails"')
+        ? { status: 500, body: '{"code":"internal"}' }
+        : forward(),
+    );
+    await using proxied = new Client(proxy);
+    const saveInBlock = async (...texts) => {
+      await using lock = await proxied.lock("pending", long);
+      for (const text of texts) lock.save(text).catch(() => {});
+    };
+    await saveInBlock("fails", "older", "newest");
+    assert.equal(await stored("pending"), "newest");
+    await assert.rejects(saveInBlock("first", "fails"), { code: "internal" });
+    assert.deepEqual(await client.holders("pending"), []);
+  });
+
+  it("releases without waiting for an aborted save, and refuses later saves", async () => {
+    const cancellation = new AbortController();
+    const proxy = await startProxy(endpoints[0], (request, forward) => {
+      if (request.method !== "PUT") return forward();
+      cancellation.abort();
+      return silence();
+    });
+    await using proxied = new Client(proxy);
+    const lock = await proxied.lock("stuck", long);
+    await Promise.all([
+      assert.rejects(lock.save("stuck", { signal: cancellation.signal }), { name: "AbortError" }),
+      lock.release(),
+      assert.rejects(lock.save("late"), LockReleasedError),
+    ]);
+  });
+
+  it("reports no period for a lock that was already released without one", async () => {
+    for (const release of [(lock) => lock.release(), (lock) => lock.saveAndRelease("last")]) {
+      const lock = await client.lock("no-period", long);
+      await release(lock);
+      await assert.rejects(lock.release({ oncePerMs: LONG_MS }), LockReleasedError);
+    }
+  });
+
   it("ends a block with the loss that a save reveals, and quietly after a last write", async () => {
     await assert.rejects(async () => {
       await using lock = await client.lock("block", long);

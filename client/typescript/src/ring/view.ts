@@ -8,7 +8,7 @@ import { abortable, sleep, type Signals } from "../waiting.js";
 import { type RingEvent, Table } from "./table.js";
 
 /** The idle timeout of the watch stream. The node sends a comment every second as a heartbeat. */
-const STREAM_IDLE_MS_MAX = 4_000;
+export const STREAM_IDLE_MS_MAX = 4_000;
 const BACKOFF_MS_MIN = 20;
 const BACKOFF_MS_MAX = 1_000;
 
