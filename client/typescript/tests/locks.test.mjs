@@ -243,7 +243,7 @@ describe("client", { concurrency: 4 }, () => {
 
   it("rejects invalid settings", async () => {
     await assert.rejects(client.lock("invalid", { mode: "wrong" }), { code: "invalid" });
-    assert.throws(() => new Client("localhost:7420"), /endpoint must be .*, got localhost:7420/);
+    assert.throws(() => new Client("localhost:port"), /endpoint must be .*, got localhost:port/);
     const isSecret = (error) => !error.message.includes("secret");
     assert.throws(() => new Client(endpoints, { token: "secret\nsecret" }), isSecret);
   });
