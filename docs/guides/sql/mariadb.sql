@@ -26,7 +26,8 @@ ALTER TABLE fences MODIFY name VARCHAR(512) COLLATE utf8mb4_nopad_bin;
 UNLOCK TABLES;
 
 -- A single row with the highest fencing token that `prune` has deleted. For a lock that has no row
--- in `fences`, `enter` rejects tokens below this value.
+-- in `fences`, `enter` rejects tokens below this value. A database that was loaded from a
+-- schema-only dump lacks the row until the first `prune`.
 CREATE TABLE IF NOT EXISTS pruned (id BOOL PRIMARY KEY, fence BIGINT NOT NULL) ENGINE = InnoDB;
 INSERT INTO pruned VALUES (TRUE, 0) ON DUPLICATE KEY UPDATE id = id;
 
@@ -77,7 +78,8 @@ BEGIN
             SET highest = GREATEST(highest, highest_padded);
         END IF;
         IF entered NOT LIKE '%/#slot-%' THEN
-            SELECT fence INTO highest_pruned FROM pruned WHERE id = TRUE LOCK IN SHARE MODE;
+            SELECT IFNULL(MAX(fence), 0) INTO highest_pruned FROM pruned
+                WHERE id = TRUE LOCK IN SHARE MODE;
         END IF;
         UPDATE fences SET fence = GREATEST(fence, highest, highest_pruned), is_new = FALSE
             WHERE name = entered;
@@ -157,7 +159,8 @@ BEGIN
         -- other locks at this point, and skips locked rows afterward, to avoid deadlocks with
         -- `enter`.
         SET STATEMENT innodb_lock_wait_timeout = 2 FOR
-            SELECT fence INTO highest FROM pruned WHERE id = TRUE FOR UPDATE;
+            INSERT INTO pruned VALUES (TRUE, 0) ON DUPLICATE KEY UPDATE id = id;
+        SELECT fence INTO highest FROM pruned WHERE id = TRUE FOR UPDATE;
         FOR unused IN (
             SELECT name, fence FROM fences
                 WHERE name >= last_name AND entered_at < oldest AND name NOT LIKE '%/#slot-%'

@@ -1,5 +1,6 @@
 -- Checks fencing tokens, so that the database rejects writes from holders that have lost their
--- lock. Requires MySQL 8.4. See docs/guides/fencing-sql.md for usage.
+-- lock. Requires MySQL 8.4. See docs/guides/fencing-sql.md for usage. To upgrade an installation,
+-- run this file again.
 CREATE DATABASE IF NOT EXISTS lockring CHARACTER SET utf8mb4 COLLATE utf8mb4_0900_bin;
 USE lockring;
 
@@ -14,7 +15,8 @@ CREATE TABLE IF NOT EXISTS fences (
 ) ENGINE = InnoDB;
 
 -- A single row with the highest fencing token that `prune` has deleted. For a lock that has no row
--- in `fences`, `enter` rejects tokens below this value.
+-- in `fences`, `enter` rejects tokens below this value. A database that was loaded from a
+-- schema-only dump lacks the row until the first `prune`.
 CREATE TABLE IF NOT EXISTS pruned (id BOOL PRIMARY KEY, fence BIGINT NOT NULL) ENGINE = InnoDB;
 INSERT INTO pruned VALUES (TRUE, 0) ON DUPLICATE KEY UPDATE id = id;
 
@@ -50,8 +52,8 @@ BEGIN
     -- Read `pruned` only after the INSERT. If a concurrent `prune` is deleting this lock's row, the
     -- INSERT waits for it to commit, so the value read here includes the deleted token.
     IF latest IS NULL AND entered NOT LIKE '%/#slot-%' THEN
-        SELECT fence INTO highest_pruned FROM pruned WHERE id = TRUE FOR SHARE;
-        SELECT fence INTO visible_pruned FROM pruned WHERE id = TRUE;
+        SELECT IFNULL(MAX(fence), 0) INTO highest_pruned FROM pruned WHERE id = TRUE FOR SHARE;
+        SELECT IFNULL(MAX(fence), 0) INTO visible_pruned FROM pruned WHERE id = TRUE;
         IF highest_pruned > new_fence THEN
             SIGNAL SQLSTATE '45001' SET MESSAGE_TEXT =
                 'lockring: a later holder may have the lock: later fences were pruned';
@@ -113,7 +115,11 @@ END //
 -- Deletes the rows of locks for which `enter` has not been called within `age_seconds`, and returns
 -- the number of deleted rows. Works in small batches, because each of its transactions blocks
 -- `enter` for all locks that have no row.
-CREATE PROCEDURE IF NOT EXISTS prune(age_seconds BIGINT) SQL SECURITY INVOKER
+--
+-- MySQL cannot replace a procedure without dropping its grants, so an upgrade replaces only this
+-- procedure, which administrators call.
+DROP PROCEDURE IF EXISTS prune //
+CREATE PROCEDURE prune(age_seconds BIGINT) SQL SECURITY INVOKER
 BEGIN
     DECLARE oldest DATETIME(6) DEFAULT UTC_TIMESTAMP(6) - INTERVAL age_seconds SECOND;
     DECLARE last_name VARCHAR(512) DEFAULT '';
@@ -137,6 +143,7 @@ BEGIN
         -- The next statement is the only one that waits for a row lock. The transaction holds no
         -- other locks at this point, and skips locked rows afterward, to avoid deadlocks with
         -- `enter`.
+        INSERT INTO pruned VALUES (TRUE, 0) ON DUPLICATE KEY UPDATE id = id;
         SELECT fence INTO highest FROM pruned WHERE id = TRUE FOR UPDATE;
         OPEN unused;
         BEGIN

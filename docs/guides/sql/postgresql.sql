@@ -1,7 +1,13 @@
 -- Checks fencing tokens, so that the database rejects writes from holders that have lost their
 -- lock. Requires PostgreSQL 14 or later. See docs/guides/fencing-sql.md for usage. To upgrade an
 -- installation, run this file again.
-BEGIN;
+--
+-- The file is a single statement, so it is atomic both on its own and in the transaction of a
+-- migration tool.
+DO $install$
+DECLARE
+    usual_messages text := current_setting('client_min_messages');
+BEGIN
 SET LOCAL client_min_messages = warning;
 
 CREATE SCHEMA IF NOT EXISTS lockring;
@@ -16,11 +22,15 @@ CREATE TABLE IF NOT EXISTS lockring.fences (
     entered_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     entered_by xid8 NOT NULL DEFAULT pg_current_xact_id()
 ) WITH (fillfactor = 50);
+-- An upgrade must not replace the functions while a transaction that has entered is open.
+LOCK TABLE lockring.fences IN EXCLUSIVE MODE;
 
 -- A single row with the highest fencing token that `prune` has deleted. For a lock that has no row
--- in `fences`, `enter` rejects tokens below this value.
+-- in `fences`, `enter` rejects tokens below this value. A database that was loaded from a
+-- schema-only dump lacks the row until the first `prune`.
 CREATE TABLE IF NOT EXISTS lockring.pruned (fence bigint PRIMARY KEY);
-INSERT INTO lockring.pruned SELECT 0 WHERE NOT EXISTS (SELECT FROM lockring.pruned);
+CREATE UNIQUE INDEX IF NOT EXISTS pruned_has_one_row ON lockring.pruned ((true));
+INSERT INTO lockring.pruned VALUES (0) ON CONFLICT DO NOTHING;
 
 -- Checks and records a fencing token, which allows the current transaction to write to the tables
 -- that the lock protects. Blocks while another open transaction has called `enter` for the same
@@ -29,6 +39,7 @@ CREATE OR REPLACE FUNCTION lockring.enter(lock text, fence bigint) RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     is_new boolean;
+    written tid;
     usual_timeout text := current_setting('lock_timeout');
 BEGIN
     -- Never wait indefinitely. The blocking transaction may itself be waiting for the lock service,
@@ -38,7 +49,7 @@ BEGIN
         ON CONFLICT ON CONSTRAINT fences_pkey DO UPDATE
         SET fence = excluded.fence, entered_at = DEFAULT, entered_by = DEFAULT
         WHERE known.fence <= excluded.fence
-        RETURNING known.xmax = 0 INTO is_new;
+        RETURNING known.xmax = 0, known.ctid INTO is_new, written;
     IF NOT FOUND THEN
         RAISE EXCEPTION 'a later holder has the lock %', enter.lock
             USING ERRCODE = 'LR001', HINT = 'Stop this work, because the lock is lost.';
@@ -50,6 +61,11 @@ BEGIN
             -- Raises a serialization failure if `pruned` has changed since this transaction's
             -- snapshot.
             PERFORM FROM lockring.pruned FOR SHARE;
+            -- So does this INSERT, if the snapshot hides the row. Concurrent INSERTs would block
+            -- each other, so skip it if the table's file shows that there has never been a row.
+            IF NOT FOUND AND pg_relation_size('lockring.pruned') > 0 THEN
+                INSERT INTO lockring.pruned VALUES (0) ON CONFLICT DO NOTHING;
+            END IF;
         END IF;
         IF enter.fence < (SELECT pruned.fence FROM lockring.pruned) THEN
             RAISE EXCEPTION 'a later holder may have the lock %: later fences were pruned',
@@ -58,7 +74,7 @@ BEGIN
     END IF;
     PERFORM set_config('lock_timeout', usual_timeout, true);
     -- The setting is local to the transaction, so it cannot leak through a connection pool.
-    PERFORM set_config('lockring.entered', array_append(lockring.entered(), lock)::text, true);
+    PERFORM set_config('lockring.entered', (lockring.entered() || written::text)::text, true);
 END $$;
 
 -- Restrict access, because a caller can lock out legitimate holders by passing a very high token.
@@ -70,20 +86,24 @@ REVOKE EXECUTE ON FUNCTION lockring.enter FROM public;
 CREATE OR REPLACE FUNCTION lockring.enter_slot(ring text, slot bigint, epoch bigint) RETURNS void
 LANGUAGE sql RETURN lockring.enter(ring || '/#slot-' || slot, epoch);
 
--- Returns the locks for which the current transaction claims to have called `enter`. Any user can
--- change this setting, so `has_entered` verifies each claim against `fences`.
+-- Returns the addresses (`ctid`) of the rows in `fences` that the current transaction claims to
+-- have entered. Any user can change this setting, so `has_entered` verifies each claim.
 CREATE OR REPLACE FUNCTION lockring.entered() RETURNS text[] LANGUAGE sql STABLE
 RETURN nullif(current_setting('lockring.entered', true), '')::text[];
 
 -- Whether the current transaction has called `enter` for a lock whose name starts with `prefix`.
+--
+-- The rows are fetched by their addresses. Under SERIALIZABLE, a scan of the table or of its index
+-- would also count as a read of other locks' rows, and their holders would abort each other.
 CREATE OR REPLACE FUNCTION lockring.has_entered(prefix text) RETURNS boolean
-LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+LANGUAGE plpgsql STABLE SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_tidscan = on AS $$
 DECLARE
     claimed text;
 BEGIN
     FOREACH claimed IN ARRAY coalesce(lockring.entered(), '{}') LOOP
-        CONTINUE WHEN NOT starts_with(claimed, prefix);
-        PERFORM FROM lockring.fences WHERE lock = claimed AND entered_by = pg_current_xact_id();
+        PERFORM FROM lockring.fences WHERE ctid = claimed::tid
+            AND entered_by = pg_current_xact_id() AND starts_with(lock, prefix);
         IF FOUND THEN
             RETURN true;
         END IF;
@@ -195,15 +215,25 @@ END $$;
 CREATE OR REPLACE FUNCTION lockring.protect_new_children() RETURNS event_trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
+    changed oid;
     link record;
 BEGIN
-    -- A single join can get a plan that compares all triggers with all partitions.
-    FOR link IN SELECT inhparent, inhrelid FROM pg_inherits
-        WHERE ARRAY[inhparent, inhrelid] && ARRAY(
-            SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass)
+    FOR changed IN SELECT DISTINCT objid FROM pg_event_trigger_ddl_commands()
+        WHERE classid = 'pg_class'::regclass
     LOOP
-        PERFORM lockring.protect(child, prefix) FROM lockring.new_children
-        WHERE parent = link.inhparent AND child = link.inhrelid;
+        -- ATTACH PARTITION reports only the parent, so look for links that are not older than this
+        -- transaction. The query reads only system catalogs: DDL on unprotected tables must work
+        -- without privileges for the schema `lockring`.
+        FOR link IN SELECT inhparent, inhrelid FROM pg_inherits AS new_link
+            WHERE (inhrelid = changed OR inhparent = changed) AND age(new_link.xmin) <= 0
+            AND (SELECT tgargs FROM pg_trigger WHERE (tgrelid, tgname) = (inhparent, 'lockring'))
+                <> coalesce(
+                    (SELECT tgargs FROM pg_trigger
+                        WHERE (tgrelid, tgname) = (inhrelid, 'lockring')), '')
+        LOOP
+            PERFORM lockring.protect(child, prefix) FROM lockring.new_children
+            WHERE parent = link.inhparent AND child = link.inhrelid;
+        END LOOP;
     END LOOP;
 END $$;
 
@@ -251,8 +281,9 @@ DECLARE
     highest bigint;
     total bigint;
 BEGIN
-    -- The next statement is the only one that waits for a row lock. The transaction holds no other
-    -- locks at this point, and skips locked rows afterward, to avoid deadlocks with `enter`.
+    -- Only the next two statements wait for a row lock. The transaction holds no other locks at
+    -- this point, and skips locked rows afterward, to avoid deadlocks with `enter`.
+    INSERT INTO lockring.pruned VALUES (0) ON CONFLICT DO NOTHING;
     PERFORM FROM lockring.pruned FOR UPDATE;
     WITH deleted AS (
         DELETE FROM lockring.fences WHERE lock IN (
@@ -264,4 +295,5 @@ BEGIN
     RETURN total;
 END $$;
 
-COMMIT;
+PERFORM set_config('client_min_messages', usual_messages, true);
+END $install$;

@@ -145,9 +145,9 @@ class Case(unittest.TestCase):
         return future
 
 
-def install(before: str = "") -> None:
-    """Runs the statements `before`, and then the SQL file."""
-    sql = before + (ROOT / f"docs/guides/sql/{KIND}.sql").read_text()
+def install(before: str = "", after: str = "") -> None:
+    """Runs the SQL file between the statements `before` and `after`."""
+    sql = before + (ROOT / f"docs/guides/sql/{KIND}.sql").read_text() + after
     if IS_POSTGRESQL:
         db = Connection()
         with db.driver:

@@ -40,7 +40,31 @@ def prune(seconds):
     return f"{CALL} lockring.prune({age})"
 
 
+def write_in_turns(case, level, fence):
+    """Three transactions each enter two locks of their own and write, a step at a time."""
+    names = [f"apart{nth}" for nth in range(3)]
+    for name in names:
+        case.db.run(f"DROP TABLE IF EXISTS {name}", f"CREATE TABLE {name} (id int)", protect(name))
+    sides = {name: case.connect() for name in names}
+    for db in sides.values():
+        db.run(*begin(level))
+    for step in range(2):
+        for name, db in sides.items():
+            db.run(enter(f"invoices/{name}/{step}/{level}", fence))
+            db.run(f"INSERT INTO {name} VALUES (1)")
+    for db in reversed(sides.values()):
+        db.run("COMMIT")
+    case.assertEqual([case.db.run(f"SELECT count(*) FROM {name}") for name in names], [2, 2, 2])
+
+
 class Transactions(Case):
+    def test_holders_of_unrelated_locks_do_not_conflict(self):
+        analyze = "ANALYZE lockring.fences" if IS_POSTGRESQL else "ANALYZE TABLE lockring.fences"
+        for level in LEVELS:
+            for fence in [33, 34]:  # The locks have no rows at first.
+                self.db.run(enter("other", 1), analyze)
+                write_in_turns(self, level, fence)
+
     def test_enter_ends_with_its_transaction(self):
         ends = ["COMMIT", "ROLLBACK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "COMMIT; BEGIN"]
         for end in ends + ([] if IS_POSTGRESQL else ["BEGIN", "DROP TABLE IF EXISTS nothing"]):
@@ -92,6 +116,23 @@ class Installation(Case):
         with self.refused(NOT_ENTERED):
             self.db.run(WRITE)
         self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
+
+    @only_postgresql
+    def test_file_stays_inside_the_transaction_of_a_migration(self):
+        install("BEGIN; CREATE TABLE migrated (id int);", after="ROLLBACK")
+        self.assertIsNone(self.db.run("SELECT to_regclass('migrated')"))
+
+    @only_mysql
+    def test_upgrade_replaces_prune_and_keeps_the_grants_of_enter(self):
+        self.db.run(
+            "CREATE USER IF NOT EXISTS app",
+            "GRANT EXECUTE ON PROCEDURE lockring.enter TO app",
+            "DROP PROCEDURE lockring.prune",
+            "CREATE PROCEDURE lockring.prune(age BIGINT) SELECT 'earlier'",
+        )
+        install()
+        self.assertEqual(self.db.run(prune(3600)), 0)
+        self.assertEqual(self.db.run("SELECT routine_name FROM mysql.procs_priv"), "enter")
 
     def test_table_is_unprotected_as_the_page_says(self) -> None:
         pattern = r"SELECT lockring.unprotect.*" if IS_POSTGRESQL else r"DROP TRIGGER .*"
@@ -281,6 +322,36 @@ class WaysAroundPostgresql(Case):
         self.db.run("INSERT INTO hours SELECT generate_series(1, 1000)")
         calls = "SELECT calls FROM pg_stat_xact_user_functions WHERE funcname = 'has_entered'"
         self.assertLess(self.db.run(calls), 10)
+
+    def test_attaching_a_partition_does_not_examine_its_siblings(self):
+        lookups = (
+            "SELECT pg_stat_get_xact_numscans('pg_trigger_tgrelid_tgname_index'::regclass)"
+            " + pg_stat_get_xact_tuples_returned('pg_trigger'::regclass)"
+        )
+        for name in ["plain", "guarded"]:
+            self.db.run(f"CREATE TABLE {name} (id int) PARTITION BY LIST (id)")
+            if name == "guarded":
+                self.db.run(protect(name))
+            for id in range(300):
+                self.db.run(f"CREATE TABLE {name}{id} PARTITION OF {name} FOR VALUES IN ({id})")
+            self.db.run("ANALYZE pg_trigger, pg_inherits", f"CREATE TABLE new_{name} (id int)")
+            before = self.db.run("BEGIN", lookups)
+            self.db.run(f"ALTER TABLE {name} ATTACH PARTITION new_{name} FOR VALUES IN (-1)")
+            self.assertLess(self.db.run(lookups) - before, 150)
+            self.db.run("COMMIT")
+        self.assert_protected("TRUNCATE new_guarded")
+        self.db.run("DROP TABLE plain, guarded")
+
+    def test_unprotected_tables_need_no_privilege_for_the_schema(self):
+        self.db.run(
+            "BEGIN; CREATE ROLE migrator; GRANT ALL ON SCHEMA public TO migrator",
+            "REVOKE ALL ON SCHEMA lockring FROM public; SET ROLE migrator",
+            "CREATE TABLE logs (day int) PARTITION BY LIST (day)",
+            "CREATE TABLE log1 PARTITION OF logs FOR VALUES IN (1); CREATE TABLE log2 (day int)",
+            "ALTER TABLE logs ATTACH PARTITION log2 FOR VALUES IN (2)",
+        )
+        self.assertEqual(self.db.run("INSERT INTO logs VALUES (2) RETURNING day"), 2)
+        self.db.run("ROLLBACK")
 
     def test_child_that_is_created_during_protect_is_protected(self) -> None:
         for name, parent, child in [
@@ -509,6 +580,32 @@ class Pruning(Case):
         self.connect().run("BEGIN", enter("invoices/7", 34))
         with self.refused("Lock wait timeout"):
             self.db.run(prune(3600))
+
+
+class PruningWithSchemaAlone(Pruning):
+    """A database that was loaded from a schema-only dump has no row in `pruned`."""
+
+    def setUp(self):
+        super().setUp()
+        self.db.run("TRUNCATE lockring.pruned")
+        self.addCleanup(self.db.run, prune(10**8))
+
+    def test_earlier_holder_that_enters_during_the_pruning_is_refused(self):
+        if not IS_POSTGRESQL:
+            # The inherited test imitates the steps of `prune`, except for this one.
+            self.db.run("INSERT INTO lockring.pruned VALUES (TRUE, 0)")
+        super().test_earlier_holder_that_enters_during_the_pruning_is_refused()
+
+    def test_pruning_gives_up_behind_a_paused_first_entry(self):
+        bob = self.connect()
+        bob.run("BEGIN", enter("invoices/7", 34))
+        with nullcontext() if IS_POSTGRESQL else self.refused("Lock wait timeout"):
+            self.assertEqual(self.db.run(prune(3600)), 0)
+        bob.run(WRITE, "COMMIT")
+
+    def test_first_holders_do_not_conflict(self):
+        for fence, level in enumerate(LEVELS, 34):
+            write_in_turns(self, level, fence)
 
 
 main()
