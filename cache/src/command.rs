@@ -223,6 +223,11 @@ impl OwnedOperation {
         }
     }
 
+    /// Whether this is a `GET` outside a transaction.
+    pub(crate) fn is_single_get(&self) -> bool {
+        self.command == Command::Get && self.transaction.is_none()
+    }
+
     pub(crate) fn is_same_transaction(&self, other: &Self) -> bool {
         self.transaction.is_some() && self.transaction == other.transaction
     }

@@ -273,6 +273,9 @@ impl<'a> Dispatcher<'a> {
             }
             Action::Exec => {
                 let transaction = self.transaction.take().ok_or("ERR EXEC without MULTI")?;
+                if self.node.origin.is_some() {
+                    transaction.preload(queue);
+                }
                 transaction.commit(queue)?;
             }
             Action::Discard => {

@@ -28,6 +28,10 @@ pub(crate) fn run(
         return uncertain(node, operation.command);
     }
 
+    if node.origin.is_some() && !operation.command.is_read() && operation.command != Command::Fill {
+        // Even a write that finds no value, such as `EXPIRE`, must not be overtaken by a fill.
+        store.record_change(operation.slot);
+    }
     let is_miss = operation.command == Command::Get && reply == Reply::Null;
     if is_miss
         && node.origin.is_some()
@@ -74,12 +78,17 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
     // Once an operation is rejected, so are all later operations for its slot. Otherwise, they
     // could run before the retry of the rejected operation.
     let mut rejected_slots = HashSet::new();
+    let mut misses = Misses::default();
     let mut outcomes = Vec::with_capacity(batch.operations.len());
     // A unit is either a single operation or this node's share of a transaction.
     for unit in batch.operations.chunk_by(|a, b| a.is_same_transaction(b)) {
         if first_late.is_some_and(|position| position < outcomes.len() + unit.len()) {
             outcomes.push(Outcome::Late);
             break;
+        }
+        if misses.defers(unit) {
+            outcomes.extend(unit.iter().map(|_| Outcome::DEFERRED));
+            continue;
         }
         let needed = room_needed(store, unit).min(reply_bytes_max);
         if needed > room {
@@ -108,6 +117,9 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
             } else {
                 unit_bytes += bytes;
             }
+            if matches!(outcome, Outcome::Missed(_)) {
+                misses.missed_slots.insert(operation.slot);
+            }
             outcomes.push(outcome);
         }
 
@@ -119,6 +131,30 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
         }
     }
     outcomes
+}
+
+/// Keeps the operations of a batch from overtaking a `GET` whose value has yet to be loaded.
+#[derive(Default)]
+struct Misses {
+    missed_slots: HashSet<u16>,
+    deferred_slots: HashSet<u16>,
+}
+
+impl Misses {
+    /// Whether an operation or a transaction must wait for a later batch. Further `GET`s can run,
+    /// so that their values are loaded concurrently.
+    fn defers(&mut self, unit: &[Arc<OwnedOperation>]) -> bool {
+        let must_wait = |operation: &Arc<OwnedOperation>| {
+            self.deferred_slots.contains(&operation.slot)
+                || (!operation.is_single_get() && self.missed_slots.contains(&operation.slot))
+        };
+        let is_deferred = !self.missed_slots.is_empty() && unit.iter().any(must_wait);
+        if is_deferred {
+            let slots = unit.iter().map(|operation| operation.slot);
+            self.deferred_slots.extend(slots);
+        }
+        is_deferred
+    }
 }
 
 /// Finds the first write in the batch whose slot has changed since the deadline.

@@ -216,17 +216,21 @@ pub(crate) async fn run_at(
 ///
 /// The first call contains the oldest operation. A round is limited to [`WINDOW_OPERATIONS`], but
 /// is extended to the end of a transaction unless the transaction is too large to run atomically.
+/// After a miss whose value has yet to be loaded, the round continues only with `GET`s.
 fn group_by_server<'a>(ring: &'a RingSnapshot, queue: &ReplyQueue) -> Vec<Call<'a>> {
     let mut calls = Vec::<Call<'a>>::new();
     let mut previous: Option<&OwnedOperation> = None;
+    let mut has_miss = false;
     for (nth, (position, waiting)) in queue.waiting().enumerate() {
         let operation = &waiting.operation;
         let is_continued = previous.is_some_and(|previous| previous.is_same_transaction(operation));
-        if nth >= WINDOW_OPERATIONS && !is_continued {
+        let must_wait = nth >= WINDOW_OPERATIONS || (has_miss && !operation.is_single_get());
+        if must_wait && !is_continued {
             break;
         }
         previous = Some(operation);
         if waiting.miss.is_some() {
+            has_miss = true;
             continue;
         }
 

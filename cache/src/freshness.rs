@@ -26,25 +26,21 @@ impl Freshness {
         }
     }
 
-    /// Reads the headers of a response that has arrived at `now`.
-    pub(crate) fn of(headers: &HeaderMap, now: SystemTime) -> Self {
-        let directives: Vec<String> = headers
-            .get_all(header::CACHE_CONTROL)
-            .iter()
-            .flat_map(|line| line.as_bytes().split(|byte| *byte == b','))
-            .map(|directive| String::from_utf8_lossy(directive).trim().to_lowercase())
-            .collect();
+    /// Reads the headers of a response that has arrived at `now`, `delay` after its request.
+    pub(crate) fn of(headers: &HeaderMap, now: SystemTime, delay: Duration) -> Self {
+        let directives = list(headers, header::CACHE_CONTROL);
         let has_any = |names: &[&str]| directives.iter().any(|it| names.contains(&it.as_str()));
-        if has_any(&["no-store", "no-cache", "private"]) {
+        let always_varies = list(headers, header::VARY).iter().any(|name| name == "*");
+        if always_varies || has_any(&["no-store", "no-cache", "private"]) {
             return Self::lasting(0);
         }
 
-        let shared_lifetime = shortest(&directives, "s-maxage=");
+        let shared_lifetime = shortest(&directives, "s-maxage");
         let lifetime = shared_lifetime
-            .or_else(|| shortest(&directives, "max-age="))
+            .or_else(|| shortest(&directives, "max-age"))
             .or_else(|| until_expires(headers, now));
         let ttl_ms = lifetime.map_or(u64::MAX, |lifetime| {
-            let remaining = lifetime.saturating_sub(age(headers, now));
+            let remaining = lifetime.saturating_sub(age(headers, now, delay));
             u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX)
         });
         Self {
@@ -55,13 +51,40 @@ impl Freshness {
     }
 }
 
-/// The shortest time that a directive with this prefix states. A malformed time counts as 0.
-fn shortest(directives: &[String], prefix: &str) -> Option<Duration> {
+/// The members of a header's comma-separated list, from all of its lines and in lowercase. A comma
+/// in a quoted string does not end a member.
+fn list(headers: &HeaderMap, name: HeaderName) -> Vec<String> {
+    let mut members = Vec::new();
+    for line in headers.get_all(name) {
+        let (mut is_quoted, mut is_escaped) = (false, false);
+        let is_separator = |byte: &u8| {
+            is_quoted ^= *byte == b'"' && !is_escaped;
+            is_escaped = is_quoted && *byte == b'\\' && !is_escaped;
+            *byte == b',' && !is_quoted
+        };
+        let normalize = |member| String::from_utf8_lossy(member).trim().to_lowercase();
+        members.extend(line.as_bytes().split(is_separator).map(normalize));
+    }
+    members
+}
+
+/// The shortest time that a directive with this name states. A malformed time counts as 0.
+fn shortest(directives: &[String], name: &str) -> Option<Duration> {
     directives
         .iter()
-        .filter_map(|directive| directive.strip_prefix(prefix))
-        .map(|seconds| Duration::from_secs(seconds.trim_matches('"').parse().unwrap_or(0)))
+        .map(|directive| directive.split_once('=').unwrap_or((directive, "")))
+        .filter(|(found, _)| found.trim_end() == name)
+        .map(|(_, argument)| seconds(argument.trim_matches('"')))
         .min()
+}
+
+/// Parses a number of seconds, of which at most 2^31 count. A malformed number counts as 0.
+fn seconds(text: &str) -> Duration {
+    let seconds = match text.parse::<u64>() {
+        Err(error) if *error.kind() == IntErrorKind::PosOverflow => u64::MAX,
+        parsed => parsed.unwrap_or(0),
+    };
+    Duration::from_secs(seconds.min(1 << 31))
 }
 
 /// The lifetime that `Expires` states, measured on the origin's clock if there is a `Date`. A
@@ -75,24 +98,17 @@ fn until_expires(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
         .then(|| lifetime.unwrap_or_default())
 }
 
-/// The age of the response, in whole seconds: the longer of `Age` and the time since `Date`. A
-/// malformed `Age` is ignored.
-fn age(headers: &HeaderMap, now: SystemTime) -> Duration {
-    let first = text(headers, header::AGE).and_then(|list| list.split(',').next());
-    let stated = match first.unwrap_or_default().trim().parse::<u64>() {
-        Err(error) if *error.kind() == IntErrorKind::PosOverflow => u64::MAX,
-        parsed => parsed.unwrap_or(0),
-    };
+/// The age of the response: the longer of `Age` plus the `delay` of the response, and the whole
+/// seconds since `Date`.
+fn age(headers: &HeaderMap, now: SystemTime, delay: Duration) -> Duration {
+    let stated = list(headers, header::AGE).first().map(|age| seconds(age));
     let apparent = date(headers, header::DATE).and_then(|sent| now.duration_since(sent).ok());
-    Duration::from_secs(stated.max(apparent.unwrap_or_default().as_secs()))
+    let apparent = Duration::from_secs(apparent.unwrap_or_default().as_secs());
+    apparent.max(stated.unwrap_or_default() + delay)
 }
 
 fn date(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
-    httpdate::parse_http_date(text(headers, name)?).ok()
-}
-
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
-    headers.get(name)?.to_str().ok()
+    httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()
 }
 
 #[cfg(test)]
@@ -101,13 +117,17 @@ mod tests {
 
     /// Reads header lines that are separated by `|`, at the start of 2027.
     fn freshness(lines: &str) -> Freshness {
+        freshness_after(lines, Duration::ZERO)
+    }
+
+    fn freshness_after(lines: &str, delay: Duration) -> Freshness {
         let mut headers = HeaderMap::new();
         for line in lines.split('|') {
             let (name, value) = line.split_once(": ").unwrap_or(("cache-control", line));
             headers.append(name.parse::<HeaderName>().unwrap(), value.parse().unwrap());
         }
         let now = httpdate::parse_http_date("Fri, 01 Jan 2027 00:00:00 GMT").unwrap();
-        Freshness::of(&headers, now)
+        Freshness::of(&headers, now, delay)
     }
 
     #[test]
@@ -137,8 +157,31 @@ mod tests {
             ),
             ("max-age=60|date: Thu, 01 Jan 2026 00:00:00 GMT", 0),
             ("max-age=60|age: 99999999999999999999", 0),
+            ("max-age=99999999999999999999", 1_000 << 31),
+            ("max-age", 0),
+            ("max-age = 60", 0),
+            (
+                r#"other="a, max-age=9", s="\", no-store, ", max-age=60"#,
+                60_000,
+            ),
+            ("vary: *", 0),
+            ("max-age=60|vary: Accept|vary: Cookie, *", 0),
+            ("max-age=60|vary: Accept-Encoding", 60_000),
         ] {
             assert_eq!(freshness(lines).ttl_ms, expected_ms, "{lines}");
+        }
+    }
+
+    #[test]
+    fn delay_of_the_response_counts_as_age() {
+        for (lines, expected_ms) in [
+            ("public", u64::MAX),
+            ("max-age=10", 7_000),
+            ("max-age=10|age: 5", 2_000),
+            ("max-age=10|date: Thu, 31 Dec 2026 23:59:56 GMT", 6_000),
+        ] {
+            let ttl_ms = freshness_after(lines, Duration::from_secs(3)).ttl_ms;
+            assert_eq!(ttl_ms, expected_ms, "{lines}");
         }
     }
 

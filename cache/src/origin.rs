@@ -17,8 +17,9 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::uri::InvalidUri;
-use http::{Request, StatusCode, Uri};
-use http_body_util::{BodyExt, Empty, Limited};
+use http::{StatusCode, Uri};
+use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
+use hyper::body::Incoming;
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use lockring_resp::BULK_BYTES_MAX;
@@ -59,6 +60,27 @@ pub enum OriginUrlError {
 pub(crate) struct OriginResponse {
     pub(crate) value: Option<Bytes>,
     pub(crate) freshness: Freshness,
+    /// Whether the response also answers the reads that have waited for the same request.
+    pub(crate) is_shared: bool,
+}
+
+impl OriginResponse {
+    /// A response that stores nothing. As a fill, it only removes the key's expired value.
+    pub(crate) const EMPTY: Self = Self {
+        value: None,
+        freshness: Freshness::lasting(0),
+        is_shared: true,
+    };
+}
+
+/// Why a value could not be loaded.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum LoadError {
+    /// The origin has a value, which replaces any expired one.
+    #[error("the value is larger than {BULK_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// The key for request coalescing: concurrent misses with the same `LoadKey` share one origin
@@ -72,13 +94,15 @@ struct LoadKey {
 }
 
 /// The result of an origin request, shared by all clients that are waiting for it.
-type SharedLoad = Arc<OnceCell<Result<OriginResponse, String>>>;
+type SharedLoad = Arc<OnceCell<Result<OriginResponse, LoadError>>>;
 
 #[derive(Debug)]
 pub(crate) struct Origin {
     /// The base URL, without a trailing slash.
     url: String,
     client: Client<HttpConnector, Empty<Bytes>>,
+    /// Opens a new connection for each request.
+    retry_client: Client<HttpConnector, Empty<Bytes>>,
     request_permits: Semaphore,
     /// The in-flight requests.
     loading: Mutex<HashMap<LoadKey, SharedLoad>>,
@@ -148,6 +172,9 @@ impl Origin {
             url: format!("http://{host}:{port}{}", path.trim_end_matches('/')),
             client: Client::builder(TokioExecutor::new())
                 .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+                .build(connector.clone()),
+            retry_client: Client::builder(TokioExecutor::new())
+                .pool_max_idle_per_host(0)
                 .build(connector),
             request_permits: Semaphore::new(REQUESTS_MAX),
             loading: Mutex::default(),
@@ -175,51 +202,59 @@ impl Origin {
         &self,
         key: &[u8],
         deadline: Instant,
-    ) -> Result<OriginResponse, String> {
+    ) -> Result<OriginResponse, LoadError> {
         if is_path_traversal(key) {
-            return Ok(OriginResponse {
-                value: None,
-                freshness: Freshness::lasting(0),
-            });
+            return Ok(OriginResponse::EMPTY);
         }
 
         let load = async {
             let _permit = self.request_permits.acquire().await;
             self.request(key).await
         };
-        timeout_at(deadline, load)
-            .await
-            .unwrap_or_else(|_| Err(format!("timed out after {LOAD_TIMEOUT:?}")))
+        let timed_out = |_| {
+            Err(LoadError::Failed(format!(
+                "timed out after {LOAD_TIMEOUT:?}"
+            )))
+        };
+        timeout_at(deadline, load).await.unwrap_or_else(timed_out)
     }
 
-    async fn request(&self, key: &[u8]) -> Result<OriginResponse, String> {
-        let request = Request::get(format!("{}/{}", self.url, encode_key(key)))
-            .body(Empty::new())
-            .map_err(|error| error_chain(&error))?;
-        let (head, body) = self
-            .client
-            .request(request)
-            .await
-            .map_err(|error| error_chain(&error))?
-            .into_parts();
-        let value = Limited::new(body, BULK_BYTES_MAX)
-            .collect()
-            .await
-            .map_err(|error| error_chain(&*error))?
-            .to_bytes();
+    async fn request(&self, key: &[u8]) -> Result<OriginResponse, LoadError> {
+        let url = format!("{}/{}", self.url, encode_key(key));
+        let url: Uri = url.parse().map_err(|error| failed(&error))?;
+        let sent = Instant::now();
+        let response = match self.client.get(url.clone()).await {
+            // The origin may have closed an idle connection just as the request was sent. Its other
+            // idle connections are then likely to be closing too (RFC 9112, section 9.3.1).
+            Err(error) if !error.is_connect() => self.retry_client.get(url).await,
+            response => response,
+        };
+        let (head, body) = response.map_err(|error| failed(&error))?.into_parts();
 
-        let freshness = Freshness::of(&head.headers, SystemTime::now());
-        match head.status {
-            StatusCode::OK => Ok(OriginResponse {
-                value: Some(value),
-                freshness,
-            }),
-            StatusCode::NOT_FOUND | StatusCode::GONE => Ok(OriginResponse {
-                value: None,
-                freshness: Freshness::lasting(freshness.ttl_ms.min(NEGATIVE_TTL_MS)),
-            }),
-            other => Err(format!("status {other}")),
-        }
+        let (value, ttl_ms_max) = match head.status {
+            StatusCode::OK => (Some(read_value(body).await?), u64::MAX),
+            StatusCode::NOT_FOUND | StatusCode::GONE => (None, NEGATIVE_TTL_MS),
+            other => return Err(LoadError::Failed(format!("status {other}"))),
+        };
+        let after = |delay| Freshness::of(&head.headers, SystemTime::now(), delay);
+        let mut freshness = after(sent.elapsed());
+        freshness.ttl_ms = freshness.ttl_ms.min(ttl_ms_max);
+        freshness.must_revalidate &= value.is_some();
+        Ok(OriginResponse {
+            value,
+            freshness,
+            // A response that is stale only because it was slow is still shared. Otherwise, an
+            // overloaded origin would receive a request for every waiting read.
+            is_shared: freshness.ttl_ms > 0 || after(Duration::ZERO).ttl_ms > 0,
+        })
+    }
+}
+
+async fn read_value(body: Incoming) -> Result<Bytes, LoadError> {
+    match Limited::new(body, BULK_BYTES_MAX).collect().await {
+        Ok(value) => Ok(value.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(LoadError::TooLarge),
+        Err(error) => Err(failed(&*error)),
     }
 }
 
@@ -237,12 +272,12 @@ pub(crate) fn fill_operation(
     OwnedOperation::new(Command::Fill, get.slot, None, args)
 }
 
-/// Formats an error together with its chain of sources.
-fn error_chain(error: &(dyn Error + 'static)) -> String {
+/// Describes an error together with its chain of sources.
+fn failed(error: &(dyn Error + 'static)) -> LoadError {
     let causes: Vec<_> = std::iter::successors(Some(error), |&error| error.source())
         .map(ToString::to_string)
         .collect();
-    causes.join(": ")
+    LoadError::Failed(causes.join(": "))
 }
 
 /// Whether a key could escape the origin's base path (path traversal).
@@ -299,6 +334,7 @@ mod tests {
         let response = OriginResponse {
             value: Some("v".into()),
             freshness: Freshness::lasting(u64::MAX),
+            is_shared: true,
         };
         store.set_epoch(5, u64::MAX, epoch);
         let fill = fill_operation(get.borrow(), store.version(5), &response);
@@ -307,7 +343,7 @@ mod tests {
         run(store, get.borrow()) != Reply::Null
     }
 
-    async fn load(origin: &Origin, key: &str) -> Result<OriginResponse, String> {
+    async fn load(origin: &Origin, key: &str) -> Result<OriginResponse, LoadError> {
         origin
             .load(key.as_bytes(), Instant::now() + LOAD_TIMEOUT)
             .await
@@ -340,14 +376,34 @@ mod tests {
             let response = OriginResponse {
                 value: Some("v".into()),
                 freshness: Freshness {
-                    ttl_ms: 0,
+                    ttl_ms: 1,
                     must_revalidate,
                 },
+                is_shared: true,
             };
             let fill = fill_operation(get.borrow(), store.version(5), &response);
             run(&mut store, fill.borrow());
+            store.set_time(1, 1);
             let has_fallback = matches!(store.absence(5, b"k"), Absence::Unknown(Some(_)));
             assert_eq!(has_fallback, !must_revalidate);
+        }
+    }
+
+    #[test]
+    fn response_that_is_not_stored_still_removes_the_fallback() {
+        let large = vec![0; 1 << 20];
+        for (value, ttl_ms, is_late) in [(&b"v"[..], 0, false), (b"v", 9, true), (&large, 9, false)]
+        {
+            let mut store = Store::new(1 << 20, 60_000);
+            store.put(5, b"k", b"old", 1).unwrap();
+            store.set_time(1, 1);
+            assert!(matches!(store.absence(5, b"k"), Absence::Unknown(Some(_))));
+            let version = store.version(5);
+            if is_late {
+                store.remove(5, b"another key");
+            }
+            store.fill(5, b"k", Some(value), Freshness::lasting(ttl_ms), version);
+            assert!(matches!(store.absence(5, b"k"), Absence::Unknown(None)));
         }
     }
 

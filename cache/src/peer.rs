@@ -160,7 +160,8 @@ pub(crate) enum Outcome {
     /// The operation has not run, because the node does not serve its slot.
     NotServed,
     /// The operation has not run, because its reply needs this many bytes, which exceeds the
-    /// remaining [`Batch::room`]. No later operation in the batch has run.
+    /// remaining [`Batch::room`]. No later operation in the batch has run, except after
+    /// [`Self::DEFERRED`].
     ///
     /// For the first operation of a transaction, the size covers the whole transaction.
     NeedsRoom(usize),
@@ -179,6 +180,10 @@ pub(crate) struct Miss {
 }
 
 impl Outcome {
+    /// The operation has not run, because the sender must first load the value for an earlier miss
+    /// in its slot. No later operation for that slot has run.
+    pub(crate) const DEFERRED: Self = Self::NeedsRoom(0);
+
     /// The bytes of stored data in the outcome, which count toward [`Batch::room`].
     pub(crate) fn data_bytes(&self) -> usize {
         match self {

@@ -12,7 +12,7 @@ use hashbrown::hash_map::Entry::Occupied;
 use lockring_resp::{Proto, Replies};
 
 use crate::buffer::Buffer;
-use crate::command::OwnedOperation;
+use crate::command::{Operation, OwnedOperation};
 use crate::limits::{MESSAGE_BYTES_MAX, WINDOW_BYTES, WINDOW_OPERATIONS};
 use crate::peer::{Miss, Outcome};
 use crate::reply::{REPLY_TOO_LARGE, Reply};
@@ -37,6 +37,8 @@ pub(crate) enum Entry {
     ArrayHeader(usize),
     /// Later replies use this version of the protocol.
     Protocol(Proto),
+    /// A preload that has finished.
+    Nothing,
 }
 
 /// An operation that has not produced a reply yet.
@@ -47,6 +49,8 @@ pub(crate) struct WaitingOperation {
     pub(crate) room_needed: usize,
     /// Set if the operation was a cache miss and is now waiting for the origin.
     pub(crate) miss: Option<Box<Miss>>,
+    /// Whether this is a `GET` that only loads a value for a transaction, and has no reply.
+    is_preload: bool,
 }
 
 /// Buffers a connection's replies, so that they are sent in request order.
@@ -73,6 +77,17 @@ impl Entry {
             operation: Arc::new(operation),
             room_needed: 0,
             miss: miss.map(Box::new),
+            is_preload: false,
+        })
+    }
+
+    /// Loads the key of `get` from the origin if it is missing, without a reply.
+    pub(crate) fn preload(get: Operation<'_>) -> Self {
+        Self::Waiting(WaitingOperation {
+            operation: Arc::new(OwnedOperation::copy(get, None)),
+            room_needed: 0,
+            miss: None,
+            is_preload: true,
         })
     }
 
@@ -164,11 +179,13 @@ impl ReplyQueue {
         };
         waiting.room_needed = 0;
         let entry = match outcome {
+            Outcome::Done(_) if waiting.is_preload => Entry::Nothing,
             Outcome::Done(reply) => Entry::Ready(reply),
             Outcome::Missed(miss) => Entry::Waiting(WaitingOperation {
                 operation: waiting.operation.clone(),
                 room_needed: 0,
                 miss: Some(Box::new(miss)),
+                is_preload: waiting.is_preload,
             }),
             Outcome::NeedsRoom(bytes) => {
                 waiting.room_needed = bytes;
@@ -211,8 +228,8 @@ impl ReplyQueue {
         match entry {
             Entry::Ready(reply) if self.merged.is_some() => self.merge(reply),
             Entry::Ready(reply) => reply.write(&mut self.replies()),
-            // A skipped read of a command that has already failed: see `is_blocked_by`.
-            Entry::Waiting(_) => {}
+            // `Waiting` is a skipped read of a command that has failed: see `is_blocked_by`.
+            Entry::Waiting(_) | Entry::Nothing => {}
             Entry::BeginMerge(initial) => self.merged = Some(initial),
             Entry::EndMerge => {
                 let merged = self.merged.take().expect("a merge has begun");

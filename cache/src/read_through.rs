@@ -12,7 +12,7 @@ use crate::command::OwnedOperation;
 use crate::forward;
 use crate::limits::WINDOW_OPERATIONS;
 use crate::node::Node;
-use crate::origin::{self, LOAD_TIMEOUT, Origin, OriginResponse, REQUESTS_MAX};
+use crate::origin::{self, LOAD_TIMEOUT, LoadError, Origin, OriginResponse, REQUESTS_MAX};
 use crate::peer::{Batch, Miss, Outcome};
 use crate::queue::ReplyQueue;
 use crate::reply::Reply;
@@ -57,42 +57,60 @@ async fn load(
     node: &Node,
     origin: &Origin,
     get: &OwnedOperation,
-    miss: Miss,
+    mut miss: Miss,
     deadline: Instant,
 ) -> Reply {
     let key = get.borrow().args.get(0);
     let waiter = origin.register_waiter(Bytes::copy_from_slice(key), miss.version);
     let mut is_first = false;
-    let loaded = waiter
+    // The fill is part of the shared load, so that no waiter's next command overtakes it.
+    let mut loaded = waiter
         .cell
         .get_or_init(|| {
             is_first = true;
-            origin.load(key, deadline)
+            load_and_fill(node, origin, get, &miss, deadline)
         })
         .await
         .clone();
-
-    // Only the task that made the request stores the value. The request remains registered until
-    // the value is stored, so that misses in the meantime reuse its result.
-    if is_first {
-        if let (Ok(response), Some(version)) = (&loaded, miss.version)
-            && response.freshness.ttl_ms > 0
-        {
-            send_fill(node, get, version, response).await;
-        }
-        waiter.remove();
+    waiter.remove();
+    if !is_first && loaded.as_ref().is_ok_and(|response| !response.is_shared) {
+        // The other reader's response has replaced the expired value.
+        miss.expired = None;
+        let deadline = Instant::now() + LOAD_TIMEOUT;
+        loaded = load_and_fill(node, origin, get, &miss, deadline).await;
     }
 
     match (loaded, miss.expired) {
         (Ok(response), _) => response.value.map_or(Reply::Null, Reply::Bulk),
-        (Err(error), Some(expired)) => {
+        (Err(LoadError::Failed(error)), Some(expired)) => {
             tracing::debug!(error, "origin request failed, serving an expired value");
             Reply::Bulk(expired)
         }
-        (Err(error), None) => Reply::error(format!(
+        (Err(error), _) => Reply::error(format!(
             "ERR cannot load the value from the origin: {error}"
         )),
     }
+}
+
+/// Requests a value from the origin, and stores it or at least removes the expired value.
+async fn load_and_fill(
+    node: &Node,
+    origin: &Origin,
+    get: &OwnedOperation,
+    miss: &Miss,
+    deadline: Instant,
+) -> Result<OriginResponse, LoadError> {
+    let loaded = origin.load(get.borrow().args.get(0), deadline).await;
+    let empty = OriginResponse::EMPTY;
+    let fill = match &loaded {
+        Ok(response) if response.freshness.ttl_ms > 0 => Some(response),
+        Ok(_) | Err(LoadError::TooLarge) => miss.expired.is_some().then_some(&empty),
+        Err(LoadError::Failed(_)) => None,
+    };
+    if let (Some(response), Some(version)) = (fill, miss.version) {
+        send_fill(node, get, version, response).await;
+    }
+    loaded
 }
 
 /// Sends a loaded value to the node that serves its key.

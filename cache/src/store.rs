@@ -188,7 +188,8 @@ impl Store {
         }
     }
 
-    fn record_change(&mut self, slot: u16) {
+    /// Notes a write to a slot, which discards the fills that are under way.
+    pub(crate) fn record_change(&mut self, slot: u16) {
         let changes = &mut self.changes[usize::from(slot)];
         changes.count += 1;
         changes.last_at_ms = self.uptime_ms;
@@ -240,7 +241,7 @@ impl Store {
     ///
     /// `version` is the slot's version from before the origin request. If any key in the slot has
     /// been written since, the response may be stale and is discarded, so that a slow fill cannot
-    /// undo a concurrent `SET` or `DEL`.
+    /// undo a concurrent `SET` or `DEL`. In either case, an expired value is no longer a fallback.
     pub(crate) fn fill(
         &mut self,
         slot: u16,
@@ -249,7 +250,10 @@ impl Store {
         freshness: Freshness,
         version: SlotVersion,
     ) {
-        if self.version(slot) == version {
+        if self.peek(slot, key).is_none() {
+            self.entries.remove(slot, key);
+        }
+        if self.version(slot) == version && freshness.ttl_ms > 0 {
             let expires_at = self.unix_ms.saturating_add(freshness.ttl_ms);
             // A value that is too large is not cached, so every read loads it from the origin.
             let _ = self.insert(slot, key, value, expires_at, Source::Origin(freshness));

@@ -1,6 +1,8 @@
 //! Buffers the commands that a client sends between `MULTI` and `EXEC`.
 
-use crate::command::{Operation, OwnedOperation};
+use hashbrown::HashMap;
+
+use crate::command::{Command, Operation, OwnedOperation};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::queue::{Entry, ReplyQueue};
 use crate::reply::{Refusal, Reply};
@@ -77,6 +79,29 @@ impl Transaction {
         self.state = State::Aborted;
         self.entries = Vec::new();
         self.bytes = 0;
+    }
+
+    /// Queues a load of each key that the transaction first reads with `GET` and then uses in
+    /// another way. The transaction itself cannot wait for the origin, because it is atomic.
+    pub(crate) fn preload(&self, queue: &mut ReplyQueue) {
+        // For each key, its first operation if that is a `GET` that has not been queued yet.
+        let mut first_gets = HashMap::new();
+        for entry in &self.entries {
+            let Entry::Waiting(waiting) = entry else {
+                continue;
+            };
+            let operation = waiting.operation.borrow();
+            if operation.command.is_keyspace() {
+                continue;
+            }
+            let is_get = operation.command == Command::Get;
+            let first = first_gets
+                .entry(operation.args.get(0))
+                .or_insert_with(|| is_get.then_some(operation));
+            if let Some(get) = first.take_if(|_| !is_get) {
+                queue.push(Entry::preload(get));
+            }
+        }
     }
 
     /// Implements `EXEC`: appends the header of the reply array and the buffered entries to

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use redis::AsyncCommands;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::support::cache::{Setup, TIMEOUT, snapshot};
+use crate::support::cache::{Setup, TIMEOUT, connect, snapshot};
 
 /// The number of requests for each key, all sent before the origin responds.
 const REQUESTS: usize = 1000;
@@ -105,4 +106,81 @@ async fn a_thousand_concurrent_gets_of_a_missing_key_load_it_about_once() {
     // Each of the three nodes loads a key once, or twice if a request races with the origin's
     // response.
     assert!(asked.values().all(|calls| *calls <= 6), "{asked:?}");
+}
+
+/// Starts an origin that answers one request per connection with `response`, and closes the
+/// connection when the next request arrives, like a web server that is being reloaded.
+async fn start_closing_origin(response: Arc<Mutex<&'static str>>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let response = response.clone();
+            tokio::spawn(async move {
+                let mut lines = BufReader::new(stream).lines();
+                while lines
+                    .next_line()
+                    .await?
+                    .is_some_and(|line| !line.is_empty())
+                {}
+                let head = *response.lock();
+                let text = format!("HTTP/1.1 {head}\r\ncontent-length: 1\r\n\r\nv");
+                lines.get_mut().write_all(text.as_bytes()).await?;
+                lines.next_line().await
+            });
+        }
+    });
+    url
+}
+
+#[tokio::test]
+async fn commands_do_not_overtake_the_get_that_loads_their_key() {
+    let setup = Setup::new().await;
+    let url = start_closing_origin(Arc::new(Mutex::new("200 OK"))).await;
+    let nodes = setup.start(&["a", "b"], &["--origin", &url]).await;
+    // Each key is local for one of the nodes, and forwarded by the other.
+    for (node, is_atomic) in nodes.iter().flat_map(|node| [(node, false), (node, true)]) {
+        let mut connection = connect(&node.address).await.unwrap();
+        redis::cmd("FLUSHDB")
+            .exec_async(&mut connection)
+            .await
+            .unwrap();
+        let mut pipeline = redis::pipe();
+        if is_atomic {
+            pipeline.atomic();
+        }
+        for key in 0..10 {
+            pipeline.get(key).expire(key, 3_600).ttl(key);
+        }
+        let replies: Vec<(String, bool, i64)> =
+            pipeline.query_async(&mut connection).await.unwrap();
+        assert_eq!(replies.len(), 10);
+        for (value, has_expiry, ttl) in replies {
+            assert!(value == "v" && has_expiry && ttl > 0, "{is_atomic}: {ttl}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn response_that_may_not_be_stored_removes_the_fallback() {
+    let setup = Setup::new().await;
+    let response = Arc::new(Mutex::new(""));
+    let url = start_closing_origin(response.clone()).await;
+    let nodes = setup.start(&["a"], &["--origin", &url]).await;
+    let mut connection = connect(&nodes[0].address).await.unwrap();
+    for (newer, expected) in [
+        ("503 Unavailable", Some("old")),
+        ("200 OK\r\ncache-control: no-store", None),
+        ("200 OK\r\nvary: *", None),
+        ("404 Not Found\r\ncache-control: no-cache", None),
+        ("410 Gone\r\ncache-control: max-age=0", None),
+    ] {
+        let () = connection.pset_ex("k", "old", 1).await.unwrap();
+        while connection.exists("k").await.unwrap() {}
+        *response.lock() = newer;
+        let _: Option<String> = connection.get("k").await.unwrap();
+        *response.lock() = "503 Unavailable";
+        let value: Option<String> = connection.get("k").await.ok();
+        assert_eq!(value.as_deref(), expected, "{newer}");
+    }
 }
