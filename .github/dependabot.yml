@@ -14,7 +14,7 @@ updates:
     groups:
       all: { patterns: ["*"] }
   - package-ecosystem: gomod
-    directories: [/client/go, /client/go/kubernetes]
+    directories: [/client/go, /client/go/kubernetes/tests]
     schedule: { interval: monthly }
     groups:
       all: { patterns: ["*"] }

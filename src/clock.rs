@@ -24,7 +24,7 @@
 //!
 //! On Linux, the leader measures elapsed time with `CLOCK_MONOTONIC_RAW`. `CLOCK_MONOTONIC` can run
 //! 8% fast for minutes while `chronyd` slews the clock after a virtual machine was paused, and
-//! clients allow for only 1% of drift.
+//! some clients allow for only 1% of drift.
 
 use std::fmt;
 use std::sync::Arc;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryStreamExt};
 use lockring_client::{
     Client, Error, Fence, LockGuard, LockRequest, LostCause, Mode, MultiGuard, Revocation,
 };
@@ -196,12 +197,38 @@ async fn run(client: Client, acquire: Command, mut commands: UnboundedReceiver<C
 }
 
 async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Command>) {
+    let Some(command) = until_release(&lock, acquire, commands).await else {
+        return;
+    };
+    let released = match (&*command.action, lock) {
+        ("drop", _) => return answer(command.id, json!({ "destructor": true })),
+        ("finish", Held::Lock(guard)) => guard.save_and_release(&command.text).await,
+        ("complete", Held::Lock(guard)) => {
+            guard
+                .complete(Duration::from_millis(command.period_ms))
+                .await
+        }
+        (_, lock) => lock.release().await,
+    };
+    answer(command.id, result(released));
+}
+
+/// Runs commands until one of them consumes the guard, and returns that command. Saves borrow the
+/// guard, so they are completed first.
+async fn until_release(
+    lock: &Held,
+    acquire: &Command,
+    commands: &mut UnboundedReceiver<Command>,
+) -> Option<Command> {
     let id = acquire.id;
     let mut is_lost = false;
     let mut is_revoked = false;
+    let mut saves = FuturesUnordered::new();
 
-    loop {
+    let release = loop {
         let command = tokio::select! {
+            biased;
+            Some(()) = saves.next() => continue,
             cause = lock.lost(), if !is_lost => {
                 is_lost = true;
                 write(&json!({ "lost": id, "why": cause.to_string() }));
@@ -214,40 +241,23 @@ async fn hold(lock: Held, acquire: &Command, commands: &mut UnboundedReceiver<Co
             }
             command = commands.recv() => command,
         };
-        let Some(command) = command else { return };
+        let Some(command) = command else { break None };
 
         match &*command.action {
             "state" => answer(command.id, lock.state(&acquire.name)),
-            "save" => {
-                let saved = match &lock {
-                    Held::Lock(guard) => guard.save(&command.text).await,
-                    Held::Locks(guard) => guard.save(&acquire.name, &command.text).await,
-                };
-                answer(command.id, result(saved));
-            }
-            "clear" => {
-                let cleared = match &lock {
-                    Held::Lock(guard) => guard.clear_checkpoint().await,
-                    Held::Locks(guard) => guard.clear_checkpoint(&acquire.name).await,
-                };
-                answer(command.id, result(cleared));
-            }
-            "finish" => {
-                let Held::Lock(guard) = lock else { return };
-                let released = guard.save_and_release(&command.text).await;
-                return answer(command.id, result(released));
-            }
-            "drop" => return answer(command.id, json!({ "destructor": true })),
-            "release" => return answer(command.id, result(lock.release().await)),
-            "complete" => {
-                let Held::Lock(guard) = lock else { return };
-                let period = Duration::from_millis(command.period_ms);
-                return answer(command.id, result(guard.complete(period).await));
-            }
+            "save" | "clear" => saves.push(async move {
+                answer(
+                    command.id,
+                    result(lock.write(&acquire.name, &command).await),
+                );
+            }),
+            "finish" | "drop" | "release" | "complete" => break Some(command),
             // The command is `cancel`, which has no effect once the lock has been acquired.
             _ => answer(command.id, json!({})),
         }
-    }
+    };
+    saves.collect::<()>().await;
+    release
 }
 
 fn with_options<G>(request: LockRequest<G>, command: &Command) -> LockRequest<G> {
@@ -312,6 +322,15 @@ impl Held {
         };
         let fence = self.fence(name);
         json!({ "lock": lock, "fence": fence, "valid": valid, "checkpoint": checkpoint })
+    }
+
+    async fn write(&self, name: &str, command: &Command) -> Result<(), Error> {
+        match (self, &*command.action) {
+            (Self::Lock(guard), "save") => guard.save(&command.text).await,
+            (Self::Locks(guard), "save") => guard.save(name, &command.text).await,
+            (Self::Lock(guard), _) => guard.clear_checkpoint().await,
+            (Self::Locks(guard), _) => guard.clear_checkpoint(name).await,
+        }
     }
 
     async fn lost(&self) -> LostCause {

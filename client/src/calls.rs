@@ -15,7 +15,6 @@ use crate::countdown::millis;
 use crate::error::Error;
 use crate::session::{self, Sessions};
 use crate::transport::acquire::Acquiring;
-use crate::transport::checkpoint::with_current_version;
 use crate::transport::connection::{Connection, Method};
 use crate::transport::request::to_json;
 use crate::transport::result::from_json;
@@ -328,24 +327,29 @@ impl Client {
         Ok(held_ms.map(Duration::from_millis))
     }
 
-    /// Writes a checkpoint in a raw session. If the version is stale, uses the current one.
+    /// Writes a checkpoint in a raw session. If the version is stale, uses the current one, unless
+    /// `is_newer` is true for the tag of the last write.
     #[doc(hidden)]
     pub async fn save_checkpoint(
         &self,
         lock: &str,
         save: &SaveCheckpoint,
+        is_newer: impl Fn(u64) -> bool,
     ) -> Result<CheckpointSaved, Error> {
         self.sessions().check_open()?;
-        let transport = self.transport();
-        let path = route::checkpoint(valid_name(lock)?);
-        with_current_version(save.version, |version| {
-            let save = save.clone();
-            let body = to_json(&SaveCheckpoint { version, ..save });
-            let mut request = transport.request(Method::Put, path.clone(), body);
-            request.stops_at_quota = true;
-            async move { Ok(transport.call(&mut request, from_json).await?.body) }
-        })
-        .await
+        self.transport()
+            .save_checkpoint(valid_name(lock)?, save, is_newer)
+            .await
+    }
+
+    /// Deletes this host's liveness files for the cluster that has responded to this client. Call
+    /// this only once that cluster has been discarded.
+    #[cfg(unix)]
+    #[doc(hidden)]
+    pub fn delete_liveness_files(&self) {
+        if let Some(cluster) = self.transport().endpoints.cluster_number() {
+            crate::session::liveness::delete_files(cluster);
+        }
     }
 
     /// Releases a lock. Fails with `fence_stale` if the lease has ended.

@@ -142,7 +142,7 @@ impl ClientBuilder {
         Ok(Self { tls, ..builder })
     }
 
-    /// Adds an endpoint URL, or a comma-separated list of URLs.
+    /// Adds an endpoint URL, or a list of URLs that commas or whitespace separate.
     ///
     /// List all nodes of the cluster, or use a load balancer. A client that knows only one node can
     /// lose its locks when that node stops.
@@ -152,8 +152,7 @@ impl ClientBuilder {
     #[must_use]
     pub fn endpoint(mut self, urls: impl AsRef<str>) -> Self {
         self.has_default_endpoints = false;
-        let urls = urls.as_ref().split(',').map(text::clean);
-        self.endpoints.extend(urls.filter(|url| !url.is_empty()));
+        self.endpoints.extend(text::endpoints(urls.as_ref()));
         self
     }
 
@@ -226,20 +225,24 @@ impl ClientBuilder {
         reject_secrets(&self.endpoints.concat())?;
         self.timeouts.call = self.timeouts.call.min(TIMEOUT_MAX);
         self.timeouts.attempt = self.timeouts.attempt.min(TIMEOUT_MAX);
-        if self.tls.is_none() && self.endpoints.iter().any(|url| url.starts_with("https://")) {
-            self.tls = Some(Tls::builder().build()?);
-        }
 
+        // An `https://` endpoint without TLS settings changes nothing for the other endpoints.
+        let is_https = |url: &String| url.starts_with("https://");
+        let needs_default = self.tls.is_none() && self.endpoints.iter().any(is_https);
+        let default_tls = needs_default.then(|| Tls::builder().build()).transpose()?;
         let endpoints = self
             .endpoints
             .iter()
-            .map(|url| self.parse_endpoint(url))
+            .map(|url| match &default_tls {
+                Some(tls) if is_https(url) => Endpoint::parse_with(url, Some(tls)),
+                _ => self.parse_endpoint(url),
+            })
             .collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() {
             return Err(Error::invalid("client", "requires at least one endpoint"));
         }
 
-        let endpoints = Endpoints::new(endpoints, self.tls);
+        let endpoints = Endpoints::new(endpoints);
         let transport = Transport::new(endpoints, self.token, self.timeouts)?;
         let sessions = Sessions::start(transport)?;
         Ok(Client(Arc::new(ClientInner { sessions })))
@@ -309,6 +312,7 @@ impl Client {
     ///
     /// Closing has the following effects:
     ///
+    /// - Saves of checkpoints whose calls are waiting are completed.
     /// - The releases of guards that have been released or dropped are completed.
     /// - Every other guard reports its lock as lost, and the lock is no longer renewed. Other
     ///   clients can acquire the lock once the guard is released or dropped, or the lease expires.
@@ -321,9 +325,10 @@ impl Client {
     /// full timeout.
     ///
     /// # Errors
-    /// Returns an error if the cluster has not acknowledged the end of every session. The locks of
-    /// those sessions may remain held until the sessions expire. After a timeout, the client keeps
-    /// retrying in the background, and you can call this method again to wait longer.
+    /// Returns an error if a save has failed, or if the cluster has not acknowledged the end of
+    /// every session. The locks of those sessions may remain held until the sessions expire. After
+    /// a timeout, the client keeps retrying in the background, and you can call this method again
+    /// to wait longer.
     pub async fn close(&self) -> Result<(), Error> {
         self.sessions().close().await
     }
@@ -333,6 +338,16 @@ impl Client {
     #[must_use]
     pub fn is_cluster_replaced(&self) -> bool {
         self.transport().endpoints.are_all_foreign()
+    }
+
+    /// Returns the endpoints, in the current order of preference. For the command line.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let endpoints = &self.transport().endpoints;
+        (0..endpoints.len())
+            .map(|nth| endpoints.pick_nth(nth).endpoint.clone())
+            .collect()
     }
 
     pub(crate) fn sessions(&self) -> &Arc<Sessions> {

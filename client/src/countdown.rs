@@ -7,20 +7,18 @@
 //!
 //! - The countdown starts **before** the request is sent, whereas the cluster starts counting
 //!   later, when it processes the request.
-//! - The countdown is 1% shorter than the TTL, to allow for clock drift. Quartz clocks drift by
-//!   about 0.01%.
+//! - The countdown is shorter than the TTL by an [`Allowance`] for a clock that runs slow.
 //! - The countdown uses the boot-time clock, which keeps running while the host is suspended.
 //!
-//! The countdown does not help if the process is paused between the validity check and the write,
-//! or if NTP slews the clock by more than 1%, as `chronyd` does when the clock is seconds ahead.
-//! The fencing token protects the resource in both cases; see [`crate::fence`].
+//! The countdown does not help if the process is paused between the validity check and the write.
+//! The fencing token protects the resource in that case; see [`crate::fence`].
 
 use std::time::Duration;
 
 use crate::system;
 
-/// The allowance for clock drift: a countdown is shorter than the TTL by `TTL / DRIFT_DIVISOR`.
-pub(crate) const DRIFT_DIVISOR: u32 = 100;
+/// The most that [`Allowance::DriftAndSlew`] adds, so that a long hold time loses little.
+const SLEW_ALLOWANCE_MAX: Duration = Duration::from_secs(10);
 /// How often a sleeping task checks the boot-time clock, in case the host was suspended.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The lifetime used for a session that never expires: 30 years.
@@ -77,14 +75,39 @@ impl BootTime {
     }
 }
 
-/// Computes the local deadline of a session or lease. `ttl` is the remaining time that a response
-/// reported, and `sent` is when the corresponding request was sent.
-pub(crate) fn countdown_end(sent: BootTime, ttl: Duration) -> BootTime {
-    sent.plus(ttl - ttl / DRIFT_DIVISOR)
+/// By how much a countdown is shorter than the time that the cluster has reported.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Allowance {
+    /// 1%. Quartz clocks drift by about 0.01%.
+    Drift,
+    /// A tenth, which also covers `chronyd`: it corrects a clock by slowing it by up to 1/12.
+    #[default]
+    DriftAndSlew,
+}
+
+impl Allowance {
+    pub(crate) fn of(self, time: Duration) -> Duration {
+        let drift = time / 100;
+        match self {
+            Self::Drift => drift,
+            Self::DriftAndSlew => drift + (drift * 9).min(SLEW_ALLOWANCE_MAX),
+        }
+    }
+
+    /// Computes the local deadline of a session or lease. `left` is the remaining time that a
+    /// response reported, and `sent` is when the corresponding request was sent.
+    pub(crate) fn countdown_end(self, sent: BootTime, left: Duration) -> BootTime {
+        sent.plus(left - self.of(left))
+    }
+}
+
+/// [`Allowance::countdown_end`] with the default allowance.
+pub(crate) fn countdown_end(sent: BootTime, left: Duration) -> BootTime {
+    Allowance::default().countdown_end(sent, left)
 }
 
 /// The inverse of [`countdown_end`]: returns the time `sent` for which `countdown_end(sent, ttl)`
-/// equals `end`. This is `end - 0.99 * ttl`, or the clock's start if the result would be negative.
+/// equals `end`, or the clock's start if the result would be negative.
 pub(crate) fn countdown_start(end: BootTime, ttl: Duration) -> BootTime {
     BootTime(end.0.saturating_sub(countdown_end(BootTime(0), ttl).0))
 }

@@ -74,12 +74,12 @@
 //!
 //! **The holder detects a lost lock first.** The client tracks a local deadline for each lease,
 //! using the host's boot-time clock. It counts the TTL from before it sends the request, and
-//! subtracts 1% for clock drift. As a result, [`LockGuard::is_valid`] returns `false` and
-//! [`LockGuard::lost`] completes before the lock can be granted to another session, even if the
+//! subtracts up to a tenth for a slow clock. As a result, [`LockGuard::is_valid`] returns `false`
+//! and [`LockGuard::lost`] completes before the lock can be granted to another session, even if the
 //! cluster is unreachable.
 //!
 //! There are three exceptions: the process is paused *between* the validity check and the write,
-//! the host's clock runs more than 1% slow, or an operator ends the lease. The fencing token
+//! the host's clock runs slower than that, or an operator ends the lease. The fencing token
 //! protects the resource in all three cases. After the host resumes from suspend, `lost` can
 //! complete up to 5 s late, but `is_valid` returns `false` immediately.
 //!
@@ -162,6 +162,7 @@ pub use transport::tls::{Tls, TlsBuilder};
 #[doc(hidden)]
 pub use {
     countdown::BootTime,
+    lock::release_result,
     lockring_core::{SessionId, SlotRange},
     transport::connection::{Call, Connection, Method},
     transport::endpoint::Endpoint,

@@ -12,16 +12,31 @@ mod unix {
     use rustix::process::{Resource, getrlimit};
     use rustix::time::{ClockId, clock_gettime};
 
-    /// Reads the boot-time clock, which keeps running while the host is suspended.
+    /// Returns the time since the host has booted, including the time for which it was suspended.
+    ///
+    /// NTP slews `CLOCK_BOOTTIME`, and `CLOCK_MONOTONIC_RAW` stops during a suspension. The result
+    /// is the raw clock plus the suspended time, and has neither flaw.
+    #[cfg(any(target_os = "linux", target_os = "android"))]
     pub(crate) fn boot_time() -> Duration {
-        #[cfg(any(target_os = "linux", target_os = "android"))]
-        let clock = ClockId::Boottime;
-        // On Apple systems, the monotonic clock keeps running during sleep. The remaining systems
-        // offer no better clock.
-        #[cfg(not(any(target_os = "linux", target_os = "android")))]
-        let clock = ClockId::Monotonic;
+        use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-        Duration::try_from(clock_gettime(clock)).expect("boot time counts upwards from 0")
+        // A pause between two readings makes their difference too small, so keep the maximum.
+        static SUSPENDED_NANOS: AtomicU64 = AtomicU64::new(0);
+        let suspended = read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic));
+        let nanos = u64::try_from(suspended.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = SUSPENDED_NANOS.fetch_max(nanos, Relaxed).max(nanos);
+        read(ClockId::MonotonicRaw) + Duration::from_nanos(nanos)
+    }
+
+    /// On Apple systems, the monotonic clock keeps running during sleep. The remaining systems
+    /// offer no better clock.
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    pub(crate) fn boot_time() -> Duration {
+        read(ClockId::Monotonic)
+    }
+
+    fn read(clock: ClockId) -> Duration {
+        Duration::try_from(clock_gettime(clock)).expect("these clocks count upwards from 0")
     }
 
     /// Returns the process's limit on open file descriptors.

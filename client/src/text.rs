@@ -14,6 +14,20 @@ pub fn clean(text: &str) -> String {
     lines.join("\n")
 }
 
+/// Splits a list of endpoints at commas and whitespace. Converts each scheme to lower case, and
+/// removes trailing slashes.
+#[must_use]
+pub fn endpoints(list: &str) -> Vec<String> {
+    let normalize = |url: &str| match url.split_once("://") {
+        Some((scheme, rest)) => {
+            format!("{}://{}", scheme.to_lowercase(), rest.trim_end_matches('/'))
+        }
+        None => url.to_owned(),
+    };
+    let list = clean(list).replace(',', " ");
+    list.split_whitespace().map(normalize).collect()
+}
+
 /// Reads and [cleans](clean) a file that contains a secret.
 ///
 /// # Errors

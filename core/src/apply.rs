@@ -143,7 +143,7 @@ impl Machine {
             .session()
             .map_or(Ok(()), |session| self.check_alive(session));
         match (op, &alive) {
-            (Op::Close(close), Err(_)) => self.close_unknown(close.session),
+            (Op::Close(close), Err(_)) => alive = Err(self.close_again(close.session)),
             (Op::SaveCheckpoint(_), _) if planted::is(Plant::UnfencedCheckpoint) => alive = Ok(()),
             // A writer only needs to know that it is not the holder, whatever the reason.
             (Op::SaveCheckpoint(save), Err(_)) => alive = Err(self.fence_stale(&save.lock)),

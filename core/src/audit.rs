@@ -46,6 +46,7 @@ fn audit_indexes(machine: &Machine) -> Result<(), String> {
     locks.leases.audit()?;
     machine.checkpoints.rows.audit()?;
     machine.checkpoints.deletions.audit()?;
+    machine.checkpoints.tags.audit()?;
 
     let derived = lock::Table::rebuild(locks.rows.clone());
     let same = derived.as_ref() == Some(locks);
@@ -288,6 +289,7 @@ fn audit_checkpoints(machine: &Machine) -> Result<(), String> {
     }
 
     let deletions = &machine.checkpoints.deletions;
+    let tags = &machine.checkpoints.tags;
     let mut with_lease = 0;
     for (name, lock) in machine.locks.rows.iter() {
         for lease in lock.leases() {
@@ -302,10 +304,16 @@ fn audit_checkpoints(machine: &Machine) -> Result<(), String> {
                 check(is_deleted, "I16: a deleted checkpoint exists")?;
                 with_lease += 1;
             }
+            if tags.get(&lease.fence).is_some() {
+                with_lease += 1;
+            }
         }
     }
-    let is_complete = with_lease == deletions.len();
-    check(is_complete, "I16: a deletion has outlived its lease")
+    let is_complete = with_lease == deletions.len() + tags.len();
+    check(
+        is_complete,
+        "I16: a deletion or a tag has outlived its lease",
+    )
 }
 
 /// Checks that every live member has a live session (I3 for rings).

@@ -56,6 +56,8 @@ pub(crate) struct Table {
     /// The version for each lease during which the lock's checkpoint was deleted and not written
     /// again, by fencing token.
     pub(crate) deletions: PagedMap<Fence, u64, PAGE_ROWS>,
+    /// The last [`crate::SaveCheckpoint::tag`] with which each lease has written, by fencing token.
+    pub(crate) tags: PagedMap<Fence, u64, PAGE_ROWS>,
 }
 
 impl CheckpointText {

@@ -23,12 +23,14 @@ pub(crate) struct Downtime {
     /// The cluster time of the last reading.
     pub(crate) read_at: ClusterTime,
     /// [`MajorityClock::latest_ms`] of the last reading.
-    latest_ms: u64,
+    pub(crate) latest_ms: u64,
     /// The sum of all downtimes.
     pub(crate) total_ms: u64,
     /// For each recent downtime, oldest first: the highest fencing token that was issued before it,
     /// and `total_ms` before it.
     recent: Vec<(u64, u64)>,
+    /// [`MajorityClock::earliest_ms`] of the last reading, from [`crate::level::WHOLE_READING`].
+    pub(crate) earliest_ms: Option<u64>,
 }
 
 impl Downtime {
@@ -40,6 +42,7 @@ impl Downtime {
             latest_ms: clock.latest_ms,
             total_ms: 0,
             recent: Vec::new(),
+            earliest_ms: None,
         }
     }
 

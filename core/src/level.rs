@@ -26,11 +26,13 @@
 //! | 2 | `majority_clock` in `Entry`; `arrived` in `Acquire`; `Opening`; history rows in pieces |
 //! | 2 | Checkpoints; `any` in `Acquire` and `Abandon`; no periods on permits |
 //! | 2 | `total` in `Closed` |
+//! | 3 | The broken lease of a session; `tag` in `SaveCheckpoint`; no second lock for `OneLease` |
+//! | 3 | `earliest_ms` in `Downtime` |
 
 use crate::planted::{self, Plant};
 
 /// The feature level of this version.
-pub const CURRENT: u8 = 2;
+pub const CURRENT: u8 = 3;
 /// The level that adds [`crate::Entry::majority_clock`] and drops the limit on delayed locks.
 pub const MAJORITY_CLOCK: u8 = 2;
 /// The level that adds [`crate::Acquire::arrived`].
@@ -44,6 +46,15 @@ pub const CHECKPOINTS: u8 = 2;
 pub const ANY_OF: u8 = 2;
 /// The level that adds the number of leases to [`crate::Outcome::Closed`].
 pub const RELEASED_TOTAL: u8 = 2;
+/// The level at which a session records a broken lease, and at which the records of such sessions
+/// and of unknown ones are kept apart from those of closed sessions.
+pub const BROKEN_LEASE: u8 = 3;
+/// The level that adds [`crate::SaveCheckpoint::tag`].
+pub const CHECKPOINT_TAG: u8 = 3;
+/// The level that adds [`crate::Refusal::SecondLock`].
+pub const NO_SECOND_LOCK: u8 = 3;
+/// The level at which the state keeps both bounds of the last [`crate::MajorityClock`].
+pub const WHOLE_READING: u8 = 3;
 
 /// The fields and variants that were appended to the types that nodes store or send: the level,
 /// the name of the type, and the name of the addition.
@@ -88,6 +99,15 @@ pub const ADDITIONS: &[(u8, &str, &str)] = &[
     (2, "Release", "checkpoint"),
     (2, "ReleaseByOwner", "checkpoint"),
     (2, "Session", "opened"),
+    (3, "Closed", "broken"),
+    (3, "Downtime", "earliest_ms"),
+    (3, "EndedSession", "broken"),
+    (3, "Header", "tags"),
+    (3, "Refusal", "SecondLock"),
+    (3, "SaveCheckpoint", "tag"),
+    (3, "Session", "broken"),
+    (3, "SessionGone", "broken"),
+    (3, "VersionStale", "tag"),
 ];
 
 /// Returns the highest feature level that this node supports. This is [`CURRENT`], except in

@@ -102,8 +102,8 @@ pub const OUTCOME_BYTES: usize = 96;
 /// requests share one position in the queue.
 pub const CALLS_PER_WAIT_MAX: usize = 64;
 /// Number of ended sessions for which the cluster retains the reason that they ended. Older
-/// sessions are treated as if they had never existed. Lost sessions and closed sessions are each
-/// guaranteed half of this number.
+/// sessions are treated as if they had never existed. Half of this number is reserved for
+/// sessions that were lost, had a lock broken, or were cancelled before they were opened.
 pub const ENDED_SESSIONS_MAX: usize = 16_384;
 
 // Section: Rings and ring members
@@ -149,8 +149,8 @@ pub const NUMBERS_PER_SECOND: u64 = 1 << 17;
 /// Reference time for the starting values: the start of 2025, as a Unix timestamp in seconds.
 pub const NUMBERS_SINCE_S: u64 = 1_735_689_600;
 /// Minimum amount by which a restore advances a counter (the fencing token, the revision or a ring
-/// epoch) that has already reached the starting value derived from the clock. This happens if the
-/// clock is behind, or was ahead during an earlier restore. The counter then continues from `last +
+/// epoch) that has already reached the starting value derived from the clock. This is a safeguard,
+/// because a restore chooses a time after the data. The counter then continues from `last +
 /// offset + (start mod offset)`, where `last` is the counter's value in the backup, `offset` is
 /// this constant, and `start` is the starting value derived from the clock. The last term makes two
 /// restores of the same backup produce different values.

@@ -52,6 +52,8 @@ pub enum Outcome {
         /// The number of leases that the session held, also in the reply to a retry. Zero below
         /// [`crate::level::RELEASED_TOTAL`].
         total: u32,
+        /// The lowest fencing token among the session's leases that an operator has broken.
+        broken: Option<Fence>,
     },
     /// The lock was granted.
     Granted(Grant),
@@ -237,6 +239,8 @@ pub enum Refusal {
         session: SessionId,
         /// The reason that the session ended.
         cause: SessionEndCause,
+        /// See [`Outcome::Closed`]. Set only in the reply to [`crate::Close`].
+        broken: Option<Fence>,
     },
     /// The lock has no lease with this fencing token, or the lease belongs to another client.
     FenceStale {
@@ -295,6 +299,8 @@ pub enum Refusal {
     VersionStale {
         /// The current version.
         version: u64,
+        /// See [`crate::SaveCheckpoint::tag`]. Set only in the reply to a holder.
+        tag: Option<u64>,
     },
     /// The lease is not exclusive, so its holder cannot write the checkpoint.
     NotExclusive,
@@ -305,6 +311,23 @@ pub enum Refusal {
         /// The lock.
         lock: LockName,
     },
+    /// The session was opened for a single lease, and a second lease would end with the first.
+    SecondLock {
+        /// The lock for which the session was opened.
+        first: LockName,
+    },
+}
+
+impl Refusal {
+    /// Creates [`Self::SessionGone`] for a request that does not close the session.
+    #[must_use]
+    pub const fn session_gone(session: SessionId, cause: SessionEndCause) -> Self {
+        Self::SessionGone {
+            session,
+            cause,
+            broken: None,
+        }
+    }
 }
 
 impl From<RingRefusal> for Refusal {

@@ -17,6 +17,7 @@
 //! rings:     name, epoch, members, run-length encoded slots     ordered by name
 //! checkpoints: lock, text, version, fencing token, access token ID  ordered by lock
 //! deletions: fencing token, version                             ordered by fencing token
+//! tags:      fencing token, tag                                 ordered by fencing token
 //! ```
 //! Only the main fields of each row are shown. Everything after the version is encoded with
 //! [`codec`]. Deadlines and indexes are not stored, but are rebuilt from the rows when a snapshot
@@ -94,9 +95,10 @@ struct Header {
     locks: u64,
     rings: u64,
     downtime: Option<Downtime>,
-    /// This field and the next are the number of rows in the tables of the checkpoints.
+    /// This field and the next two are the number of rows in the tables of the checkpoints.
     checkpoints: u64,
     deletions: u64,
+    tags: u64,
 }
 
 /// What the header of a snapshot says about the state.
@@ -108,6 +110,8 @@ pub struct SnapshotSummary {
     pub locks: u64,
     /// The number of sessions.
     pub sessions: u64,
+    /// The number of checkpoints.
+    pub checkpoints: u64,
 }
 
 impl SnapshotSummary {
@@ -121,6 +125,7 @@ impl SnapshotSummary {
             revision: header.revision,
             locks: header.locks,
             sessions: header.sessions,
+            checkpoints: header.checkpoints,
         })
     }
 }
@@ -171,6 +176,7 @@ impl Machine {
                 downtime: self.downtime.clone(),
                 checkpoints: self.checkpoints.rows.len() as u64,
                 deletions: self.checkpoints.deletions.len() as u64,
+                tags: self.checkpoints.tags.len() as u64,
             },
             waiting,
             outcomes,
@@ -232,6 +238,9 @@ impl FrozenState {
             writer.write(&row);
         }
         for row in self.checkpoints.deletions.iter() {
+            writer.write(&row);
+        }
+        for row in self.checkpoints.tags.iter() {
             writer.write(&row);
         }
         if self.level > level::CURRENT {
@@ -395,6 +404,7 @@ fn thaw(bytes: &[u8]) -> Result<Machine, SnapshotError> {
     let checkpoints = checkpoint::Table {
         rows: decoder.table(header.checkpoints)?,
         deletions: decoder.table(header.deletions)?,
+        tags: decoder.table(header.tags)?,
     };
     if level > level::CURRENT {
         let row = decoder.next::<u64>();

@@ -150,6 +150,8 @@ pub struct Counts {
     pub leases: usize,
     /// Waiters in all queues.
     pub waiters: usize,
+    /// Checkpoints.
+    pub checkpoints: usize,
     /// The stored bytes of all access tokens. See [`crate::Usage::bytes`].
     pub stored_bytes: u64,
 }

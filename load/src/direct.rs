@@ -124,6 +124,7 @@ impl Client for DirectClient {
             version: self.version,
             text: Some(wire::CheckpointText::parse(text)?),
             delete: None,
+            tag: None,
         })?;
         let path = route::checkpoint(lock);
         let call = Call {

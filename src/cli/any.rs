@@ -10,7 +10,7 @@ pub(super) struct AnyOptions {
     ///
     /// The list can have up to 128 locks. If none is available, --wait waits for all of them.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    #[arg(value_parser = parse_item, conflicts_with_all = ["shared", "permits"])]
+    #[arg(conflicts_with_all = ["shared", "permits"])]
     any: Vec<String>,
     /// Like --any, but repeat the option for each name, which can contain commas
     #[arg(long, value_name = "NAME", conflicts_with_all = ["shared", "permits"])]
@@ -28,14 +28,6 @@ impl AnyOptions {
     pub(super) const fn is_given(&self) -> bool {
         !self.any.is_empty() || !self.any_lock.is_empty()
     }
-}
-
-/// In `a, b`, the second name would start with a space, and so would not exclude the holder of `b`.
-fn parse_item(name: &str) -> Result<String, &'static str> {
-    if name.trim() != name {
-        return Err("remove the whitespace; if it is part of the name, use --any-lock");
-    }
-    Ok(name.to_owned())
 }
 
 /// Introduces the error for a list, which describes only one of its locks.

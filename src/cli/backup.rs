@@ -73,7 +73,7 @@ impl Backup {
 
     /// Writes the backup to `to`, and returns its size in bytes.
     async fn download(&self, client: &Client, to: &mut File) -> anyhow::Result<u64> {
-        let mut backup = request_backup(client, self.endpoints.urls.len()).await?;
+        let mut backup = request_backup(client, self.endpoints.normalized().len()).await?;
         copy(&mut backup, to).await
     }
 }

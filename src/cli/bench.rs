@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lockring_client::Endpoint;
 use lockring_load::{DirectClient, Figures, Work};
 use tokio::task::LocalSet;
 
@@ -68,14 +67,8 @@ impl Bench {
     async fn measure(&self) -> anyhow::Result<Figures> {
         let options = &self.options.endpoints;
         // Building a client checks that the access token may be sent to these endpoints.
-        options.client()?;
+        let nodes = options.client()?.endpoints();
         let token = options.token()?;
-        let tls = options.tls()?;
-        let nodes = options
-            .urls
-            .iter()
-            .map(|url| Endpoint::parse_with(url, tls.as_ref()))
-            .collect::<Result<Vec<_>, _>>()?;
 
         let duration = Duration::from_secs(self.seconds);
         let _progress = print::progress(format_args!("measuring for {duration:?}"));

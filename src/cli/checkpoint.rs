@@ -1,8 +1,8 @@
 //! `lockring checkpoint`
 
 use clap::{ArgAction, Args, Subcommand};
-use lockring_client::Client;
 use lockring_client::wire::{self, CheckpointText, CheckpointsQuery, Fence, SessionId};
+use lockring_client::{BootTime, Client};
 
 use super::exit::{Exit, REJECTED};
 use super::options::CallOptions;
@@ -34,7 +34,9 @@ enum Command {
     /// Save the checkpoint of a lock that you hold
     ///
     /// Under `lockring exec`, no options are needed. If the command fails with code 5, the
-    /// checkpoint may still be saved, but never after a later save has succeeded.
+    /// checkpoint may still be saved, but never after a later save has succeeded. If two saves on
+    /// one host overlap, the text of the one that has begun later remains, and both succeed. Saves
+    /// that are started at the same time have no order.
     ///
     /// Exits with code 4 if the lease has ended, or if the quota for stored state is full.
     // `-h` would match any text that starts with these characters.
@@ -135,6 +137,7 @@ pub(super) fn parse_text(text: &str) -> Result<CheckpointText, Exit> {
 
 impl Holder {
     async fn write(self, text: Option<CheckpointText>) -> anyhow::Result<()> {
+        let begun = tag_of_now();
         let inherited = |variable| std::env::var(variable).ok();
         if inherited("LOCKRING_FENCE") == Some(self.fence.to_string())
             && let Some(held) = inherited("LOCKRING_LOCK").filter(|held| *held != self.lock)
@@ -154,16 +157,31 @@ impl Holder {
             version: 0,
             delete: text.is_none().then_some(true),
             text,
+            tag: Some(begun),
         };
         let client = self
             .options
             .endpoints
             .or_those_of_exec(self.session)
             .client()?;
-        let saved = client.save_checkpoint(&self.lock, &request).await?;
+        let is_newer = |tag| begun < tag && tag <= tag_of_now();
+        let saved = client
+            .save_checkpoint(&self.lock, &request, is_newer)
+            .await?;
         // Standard output belongs to the job.
         self.options.print(&saved, |_| Ok(()))
     }
+}
+
+/// Returns the time in microseconds, on a clock that the processes of this host share.
+///
+/// Each boot of a host starts this clock at a different value. A tag from another host therefore
+/// does not fall into the time for which this command runs, and cannot count as newer by mistake.
+fn tag_of_now() -> u64 {
+    let micros = BootTime::now().nanos() / 1_000;
+    let mut host = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    host.extend(rustix::system::uname().nodename().to_bytes());
+    (u64::from(crc32c::crc32c(&host)) << 20) + micros
 }
 
 impl Named {

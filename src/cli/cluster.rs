@@ -190,8 +190,8 @@ async fn status(options: &CallOptions, timeout: Duration) -> anyhow::Result<wire
     let urls: BTreeSet<_> = cluster
         .nodes
         .iter()
-        .map(|node| &node.api)
-        .chain(&options.endpoints.urls)
+        .map(|node| node.api.clone())
+        .chain(options.endpoints.normalized())
         .collect();
     for _ in 0..LEADER_POLLS_MAX {
         let reports = urls.iter().map(|url| report_of(url, options));
@@ -212,7 +212,11 @@ async fn status(options: &CallOptions, timeout: Duration) -> anyhow::Result<wire
 /// endpoints that the user configured.
 async fn report_of(url: &str, options: &CallOptions) -> Result<wire::Cluster, Error> {
     let mut endpoint = options.endpoints.clone();
-    if !endpoint.urls.iter().any(|configured| configured == url) {
+    if !endpoint
+        .normalized()
+        .iter()
+        .any(|configured| configured == url)
+    {
         endpoint.token = None;
         endpoint.token_file = None;
     }
@@ -228,7 +232,7 @@ async fn report_of(url: &str, options: &CallOptions) -> Result<wire::Cluster, Er
 /// may be a member that is still starting. In that case, this function retries until `timeout`.
 async fn any_report(options: &CallOptions, timeout: Duration) -> anyhow::Result<wire::Cluster> {
     let report = options.client()?.admin().cluster().await?;
-    let urls = &options.endpoints.urls;
+    let urls = options.endpoints.normalized();
     let deadline = Instant::now() + timeout;
     while report.nodes.is_empty() {
         let reports = join_all(urls.iter().map(|url| report_of(url, options))).await;

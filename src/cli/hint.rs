@@ -62,14 +62,14 @@ pub(super) async fn hint(error: &Error, endpoints: &Endpoints) -> Option<&'stati
 
 fn is_default(endpoints: &Endpoints) -> bool {
     endpoints
-        .urls
+        .normalized()
         .iter()
         .eq(lockring_client::DEFAULT_ENDPOINTS.split(','))
 }
 
 /// Whether a process listens on any of the endpoints, even if it does not respond.
 async fn is_listening(endpoints: &Endpoints) -> bool {
-    for url in &endpoints.urls {
+    for url in endpoints.normalized() {
         let address = url.trim_start_matches("http://");
         if TcpStream::connect(address).await.is_ok() {
             return true;

@@ -97,6 +97,11 @@ impl CallOptions {
 }
 
 impl Endpoints {
+    /// Returns the endpoints in the form in which the client uses them.
+    pub(super) fn normalized(&self) -> Vec<String> {
+        text::endpoints(&self.urls.join(","))
+    }
+
     pub(super) fn client(&self) -> Result<Client, Error> {
         self.client_with_timeouts(CALL_TIMEOUT, ATTEMPT_TIMEOUT)
     }
@@ -113,10 +118,10 @@ impl Endpoints {
         call: Duration,
         attempt: Duration,
     ) -> Result<Client, Error> {
-        let mut builder = Client::builder().timeout(call).attempt_timeout(attempt);
-        for url in &self.urls {
-            builder = builder.endpoint(url.as_str());
-        }
+        let mut builder = Client::builder()
+            .endpoint(self.urls.join(","))
+            .timeout(call)
+            .attempt_timeout(attempt);
         // Pass a regular file by path, so that the client picks up a rotated token. Anything else,
         // such as a pipe, may be readable only once, so read it here.
         if let Some(path) = self.token_file.as_ref().filter(|path| path.is_file()) {
@@ -197,11 +202,9 @@ impl Endpoints {
         }
     }
 
-    /// Returns the TLS settings, or `None` if no endpoint uses HTTPS and no certificate is
-    /// configured.
+    /// Returns the TLS settings, or `None` if no certificate is configured.
     pub(super) fn tls(&self) -> Result<Option<Tls>, Error> {
-        let is_https = self.urls.iter().any(|url| url.starts_with("https://"));
-        if !is_https && self.cacert.is_none() && self.cert.is_none() {
+        if self.cacert.is_none() && self.cert.is_none() {
             return Ok(None);
         }
         let mut tls = Tls::builder();

@@ -26,9 +26,8 @@ use crate::service::{AcquireOutcome, IdempotencyKey, Polling, new_session_id, ou
 /// header.
 ///
 /// If you omit `session`, the cluster opens a session for this lease. That session ends when the
-/// lease ends, and any other locks that you acquired in the session are lost with it. If you
-/// specify `session`, that session holds the lock. Acquiring the lock again with the same session
-/// and mode returns the existing lease.
+/// lease ends, and cannot acquire other locks. If you specify `session`, that session holds the
+/// lock. Acquiring the lock again with the same session and mode returns the existing lease.
 ///
 /// With `open`, the request first opens an ordinary session with the ID in `session`, so that you
 /// can renew and close the session while the request waits. A request with `wait=` in `Prefer` then

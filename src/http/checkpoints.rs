@@ -25,7 +25,8 @@ const PAGE_TEXT_BYTES_MAX: usize = 256 * 1024;
 ///
 /// Each write states the `version` that it replaces, so a delayed write cannot overwrite a later
 /// one. If a write has timed out, keep using its `version`. Should that write have taken effect,
-/// the next write fails with `version_stale`. Send it again with the `version` in that error.
+/// the next write fails with `version_stale`. Send it again with the `version` in that error, but
+/// only if you have not begun a later write since: an older text would overwrite the newer one.
 ///
 /// A checkpoint counts toward the stored state of your access token. A full quota rejects only
 /// writes that make the checkpoint larger.
@@ -53,6 +54,7 @@ pub(super) async fn save_checkpoint(
         lock,
         fence: body.fence,
         write: validate_write("", write)?,
+        tag: body.tag,
     });
     let extract = outcome!(Outcome::CheckpointSaved { version } => version);
     let response = caller.commit(key, op, extract).await?;

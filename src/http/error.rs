@@ -10,7 +10,8 @@ use axum::http::header::{CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
 use lockring_client::wire::{self, ErrorCode, Problem};
 use lockring_core::{
-    ClusterTime, DelayCause, Fence, Holder, LockName, Refusal, RingRefusal, limits,
+    ClusterTime, DelayCause, Fence, Holder, LockName, Refusal, RingRefusal, SessionEndCause,
+    SessionId, limits,
 };
 
 use super::success::{PROBLEM, Success, to_json};
@@ -266,11 +267,11 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
                 .with_fields(|problem| problem.mode = Some(mode))
         }
         Refusal::Delayed { lock, until, cause } => delayed(&lock, until.ms_since(now), cause),
-        Refusal::SessionGone { session, cause } => {
-            let detail = format!("session {} is not active: {cause}", session.short());
-            ErrorResponse::new(ErrorCode::SessionGone, detail)
-                .with_fields(|problem| problem.cause = Some(cause))
-        }
+        Refusal::SessionGone {
+            session,
+            cause,
+            broken,
+        } => session_gone(session, cause, broken),
         Refusal::FenceStale { highest_fence } => fence_stale(highest_fence),
         Refusal::Limit { limit } => {
             let (name, _) = limit.name_and_max();
@@ -311,7 +312,8 @@ fn from_refusal(refusal: Refusal, now: ClusterTime) -> ErrorResponse {
                  the server logs for `invariant violated`"
             ),
         ),
-        Refusal::VersionStale { version } => version_stale(version),
+        Refusal::VersionStale { version, tag } => version_stale(version, tag),
+        Refusal::SecondLock { first } => second_lock(&first),
         Refusal::NotExclusive => ErrorResponse::new(ErrorCode::FenceStale, NOT_EXCLUSIVE),
         Refusal::PeriodOnPermits => period_on_permits(),
         Refusal::WaitConflict { lock } => wait_conflict(&lock),
@@ -332,10 +334,37 @@ const STALE_REQUEST: &str = "the request is older than the idempotency window, a
 
 const NOT_EXCLUSIVE: &str = "only the holder of an exclusive lease can write the checkpoint";
 
-fn version_stale(version: u64) -> ErrorResponse {
+fn session_gone(
+    session: SessionId,
+    cause: SessionEndCause,
+    broken: Option<Fence>,
+) -> ErrorResponse {
+    let detail = format!("session {} is not active: {cause}", session.short());
+    ErrorResponse::new(ErrorCode::SessionGone, detail).with_fields(|problem| {
+        problem.cause = Some(cause);
+        problem.broken_fence = broken;
+    })
+}
+
+fn version_stale(version: u64, tag: Option<u64>) -> ErrorResponse {
     let detail = format!("the checkpoint has changed, and its version is now {version}");
-    ErrorResponse::new(ErrorCode::VersionStale, detail)
-        .with_fields(|problem| problem.version = Some(version))
+    ErrorResponse::new(ErrorCode::VersionStale, detail).with_fields(|problem| {
+        problem.version = Some(version);
+        problem.tag = tag;
+    })
+}
+
+fn second_lock(first: &LockName) -> ErrorResponse {
+    let detail = format!(
+        "this session was opened for `{first}` and ends with that lock, so it cannot have another; \
+         to hold several locks, open a session with `POST /v1/sessions` or `lockring session open`"
+    );
+    invalid(
+        "session",
+        "",
+        "a session that was opened explicitly",
+        detail,
+    )
 }
 
 fn period_on_permits() -> ErrorResponse {

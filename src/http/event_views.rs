@@ -162,7 +162,7 @@ fn describe_lease_end(end: &LeaseEnd) -> (EventKind, LeaseEndCause, Option<&Reas
         Cause::Expired | Cause::GaveUp | Cause::Died | Cause::MaxHold => EventKind::Expired,
         Cause::EndedByOperator | Cause::Broken => EventKind::Broken,
         Cause::Revoked => EventKind::Revoked,
-        // The other leases of a reclaimed session end without a successor.
+        // Below feature level 3, a reclaimed session can have other leases, without a successor.
         Cause::Reclaimed if *end != LeaseEnd::Reclaimed => EventKind::Broken,
         Cause::Replaced | Cause::Reclaimed => EventKind::Changed,
         Cause::Other => EventKind::Other,

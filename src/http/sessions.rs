@@ -92,7 +92,7 @@ pub(super) fn new_session(
 ///
 /// If an acquire request opened the session, status 200 means that you hold that lock for
 /// `expires_in_ms`. The value is less than the TTL if the lease has been revoked or is approaching
-/// its `max_hold_ms`. The response does not cover any other locks that you acquired in the session.
+/// its `max_hold_ms`.
 ///
 /// If you opened the session explicitly, status 200 means only that the session is alive. A lease
 /// can be broken, be revoked or reach its `max_hold_ms` while the session continues. List your
@@ -122,7 +122,7 @@ pub(super) async fn renew_session(
     let renewed = response
         .map(|_| match renewed.renewal {
             Renewal::Until(deadline) => Ok((deadline, renewed)),
-            Renewal::Gone(cause) => Err(Refusal::SessionGone { session, cause }),
+            Renewal::Gone(cause) => Err(Refusal::session_gone(session, cause)),
         })
         .accepted()?;
     let service = &caller.service;
@@ -325,7 +325,7 @@ pub(super) async fn get_session(
             machine
                 .session(session)
                 .map(|view| (view, now))
-                .map_err(|cause| Refusal::SessionGone { session, cause })
+                .map_err(|cause| Refusal::session_gone(session, cause))
         })
         .await?
         .accepted()?;
@@ -402,7 +402,8 @@ pub(super) async fn list_sessions(
 /// Close a session
 ///
 /// Closes a session, releases all of its locks and cancels its queued requests. Status 200 does not
-/// mean that the session still held its locks, so check `released`.
+/// mean that the session held its locks to the end: `broken_fence` is set if an operator has broken
+/// one of them. If the session has already ended, the error `session_gone` has the same field.
 ///
 /// With `died=true` or `gave_up=true`, the locks are treated as lost instead of released, so the
 /// session's lock delay applies. Use `died=true` to report that another process on the same host,
@@ -453,17 +454,22 @@ pub(super) async fn close_session(
         }
     };
 
-    let extract = outcome!(Outcome::Closed { released, total } => (released, total));
+    let extract =
+        outcome!(Outcome::Closed { released, total, broken } => (released, total, broken));
     let response = caller.commit(key, op, extract).await?;
-    Ok(Success::render(response, |(released, total), replayed| {
-        wire::Closed {
-            // `total` is zero until the cluster has switched to the feature level that adds it.
-            released_total: total.max(u32::try_from(released.len()).unwrap_or(u32::MAX)),
-            released: released
-                .into_iter()
-                .map(|(lock, fence)| wire::ClosedLease { lock, fence })
-                .collect(),
-            replayed,
-        }
-    }))
+    Ok(Success::render(
+        response,
+        |(released, total, broken), replayed| {
+            wire::Closed {
+                // `total` is zero until the cluster has switched to the feature level that adds it.
+                released_total: total.max(u32::try_from(released.len()).unwrap_or(u32::MAX)),
+                released: released
+                    .into_iter()
+                    .map(|(lock, fence)| wire::ClosedLease { lock, fence })
+                    .collect(),
+                broken_fence: broken,
+                replayed,
+            }
+        },
+    ))
 }

@@ -189,7 +189,7 @@ pub(super) fn session_gone(
 ) -> ServiceError {
     ServiceError::Refused {
         revision,
-        refusal: Refusal::SessionGone { session, cause },
+        refusal: Refusal::session_gone(session, cause),
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) const LONG_MS: u64 = LONG.as_secs() * 1_000;
 pub(crate) fn fresh_key() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let next = NEXT.fetch_add(1, Ordering::Relaxed);
-    format!("{}-{next:016}", std::process::id())
+    format!("{:016x}{next:016x}", std::process::id())
 }
 
 /// Retries a request while it fails with status 503 or 504, as it can during an election. With the

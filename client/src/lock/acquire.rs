@@ -12,7 +12,7 @@ use lockring_core::{SessionId, Want};
 use tokio::time::sleep;
 
 use super::validity::{LockSession, Validity};
-use crate::countdown::{BootTime, countdown_end, millis};
+use crate::countdown::{Allowance, BootTime, lifetime, millis};
 use crate::error::{Error, LostCause};
 use crate::log::log;
 use crate::session::{Sessions, Settings};
@@ -49,6 +49,7 @@ pub(super) struct Options {
     pub(super) value: Option<String>,
     pub(super) max_hold: Option<Duration>,
     pub(super) follows_events: bool,
+    pub(super) allowance: Allowance,
     /// Whether this is an election campaign, which starts over even if an operator terminates its
     /// session.
     pub(super) is_campaign: bool,
@@ -76,9 +77,8 @@ impl AcquiredLeases {
     /// Records a grant from the response to a request that was sent at `sent`.
     fn add(&mut self, sent: BootTime, grant: impl Grant) {
         let hold = grant.hold_ends_in_ms().map(Duration::from_millis);
-        let hold_end = hold.map_or(BootTime::NEVER, |hold| countdown_end(sent, hold));
         let leases = grant.into_leases();
-        self.validity.grant(&leases, hold_end);
+        self.validity.grant(&leases, sent, hold);
         self.leases.extend(leases);
     }
 }
@@ -339,10 +339,12 @@ impl Acquisition {
         })?;
         session.start(response.sent, term);
 
+        let allowance = self.options.allowance;
+        let end = allowance.countdown_end(response.sent, lifetime(term.expires_in_ms));
         let acquired = AcquiredLeases {
             session: session.id,
             leases: Vec::new(),
-            validity: Arc::new(Validity::new(session.end)),
+            validity: Arc::new(Validity::new(end, allowance)),
             revision: response.revision,
         };
         let registration = self

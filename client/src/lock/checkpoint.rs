@@ -1,62 +1,141 @@
-//! A guard's view of the checkpoint of its lock. See [`crate::transport::checkpoint`] for how
-//! writes are ordered.
+//! A guard's view of the checkpoint of its lock, and the queue of its writes.
+//!
+//! One write is in flight at a time. Only the newest text counts, so the calls that arrive in the
+//! meantime share the next write. See [`crate::transport::checkpoint`] for how writes are ordered
+//! if one of them is given up.
 
-use std::sync::{Arc, Mutex};
+use std::mem::take;
+use std::sync::Arc;
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
+use super::release::as_loss;
 use crate::error::Error;
-use crate::locked;
 use crate::session::Sessions;
-use crate::transport::checkpoint::with_current_version;
-use crate::transport::connection::Method;
-use crate::transport::request::to_json;
-use crate::transport::result::from_json;
-use crate::wire::{
-    CheckpointSaved, CheckpointText, CheckpointWrite, GrantedLease, Mode, SaveCheckpoint, route,
-};
+use crate::watch::wait_until;
+use crate::wire::{CheckpointText, CheckpointWrite, GrantedLease, LockName, Mode, SaveCheckpoint};
 
-/// What the cluster last reported about the checkpoint of a lease.
+/// The checkpoint of a lease, shared between the guard and the background thread.
 pub(super) struct CheckpointState {
-    text: Mutex<Option<CheckpointText>>,
-    /// Locked during a write, so that concurrent writes are sent one at a time and in order.
-    version: tokio::sync::Mutex<u64>,
+    lock: LockName,
+    state: watch::Sender<State>,
+}
+
+struct State {
+    /// This field and the next are what the cluster has last reported.
+    text: Option<CheckpointText>,
+    version: u64,
+    /// The calls that wait for the next write, oldest first.
+    queue: Vec<Call>,
+    is_writing: bool,
+}
+
+struct Call {
+    body: SaveCheckpoint,
+    result: oneshot::Sender<Result<(), Error>>,
 }
 
 impl CheckpointState {
-    pub(super) fn of(lease: &GrantedLease) -> Self {
-        Self {
-            text: lease.checkpoint.clone().into(),
-            version: lease.checkpoint_version.unwrap_or(0).into(),
-        }
+    pub(super) fn of(lease: &GrantedLease) -> Arc<Self> {
+        let state = State {
+            text: lease.checkpoint.clone(),
+            version: lease.checkpoint_version.unwrap_or(0),
+            queue: Vec::new(),
+            is_writing: false,
+        };
+        Arc::new(Self {
+            lock: lease.lock.clone(),
+            state: watch::Sender::new(state),
+        })
     }
 
     pub(super) fn text(&self) -> Option<String> {
-        let text = locked(&self.text);
-        text.as_ref().map(|text| text.as_str().to_owned())
+        let state = self.state.borrow();
+        state.text.as_ref().map(|text| text.as_str().to_owned())
     }
 
-    /// Sends `body` with the current version.
+    /// Waits until `body`, or the body of a later call, has been written with the current version.
     pub(super) async fn save(
-        &self,
+        self: &Arc<Self>,
         sessions: &Arc<Sessions>,
-        lock: &str,
         body: SaveCheckpoint,
     ) -> Result<(), Error> {
-        let mut known = self.version.lock().await;
-        let write = |version| {
-            let body = body.clone();
-            send(sessions, lock, SaveCheckpoint { version, ..body })
+        sessions.check_open()?;
+        let (result, saved) = oneshot::channel();
+        let mut was_writing = false;
+        self.state.send_modify(|state| {
+            state.queue.push(Call { body, result });
+            was_writing = std::mem::replace(&mut state.is_writing, true);
+        });
+
+        // The writes run on the background thread, because the caller may have no runtime.
+        if !was_writing {
+            let this = self.clone();
+            let alive = sessions.clone();
+            let work = sessions.start_work();
+            sessions.spawn(async move {
+                while let Some(calls) = this.next_calls() {
+                    this.write(&alive, calls).await;
+                }
+                drop(work);
+            });
+        }
+        saved.await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Takes the calls that are still waiting. If there are none, the writing has ended.
+    fn next_calls(&self) -> Option<Vec<Call>> {
+        let mut calls = Vec::new();
+        self.state.send_modify(|state| {
+            calls = take(&mut state.queue);
+            calls.retain(|call| !call.result.is_closed());
+            state.is_writing = !calls.is_empty();
+        });
+        (!calls.is_empty()).then_some(calls)
+    }
+
+    /// Writes the newest text of `calls`, for as long as one of them waits.
+    async fn write(&self, sessions: &Sessions, mut calls: Vec<Call>) {
+        let body = SaveCheckpoint {
+            version: self.state.borrow().version,
+            ..calls.last().expect("there is a call").body.clone()
         };
-        *known = with_current_version(*known, write).await?.version;
-        *locked(&self.text) = body.text;
-        Ok(())
+        let abandoned = async {
+            for call in &mut calls {
+                call.result.closed().await;
+            }
+        };
+        let save = sessions
+            .transport
+            .save_checkpoint(self.lock.as_str(), &body, |_| false);
+        let saved = tokio::select! {
+            biased;
+            () = abandoned => return,
+            saved = save => saved.map_err(as_loss),
+        };
+
+        match &saved {
+            Ok(saved) => self.state.send_modify(|state| {
+                state.text = body.text;
+                state.version = saved.version;
+            }),
+            Err(error) => sessions.report_to_close(error),
+        }
+        for call in calls {
+            // The caller may have dropped its future.
+            let _ = call.result.send(saved.clone().map(drop));
+        }
+    }
+
+    /// Waits until no call is waiting for a write.
+    pub(super) async fn settled(&self) {
+        wait_until(&mut self.state.subscribe(), |state| !state.is_writing).await;
     }
 
     /// Returns the write for a release.
-    pub(super) fn last_write(&mut self, text: CheckpointText) -> CheckpointWrite {
+    pub(super) fn last_write(&self, text: CheckpointText) -> CheckpointWrite {
         CheckpointWrite {
-            version: *self.version.get_mut(),
+            version: self.state.borrow().version,
             text: Some(text),
             delete: None,
         }
@@ -74,27 +153,4 @@ pub(super) fn check_mode(mode: Mode) -> Result<(), Error> {
 
 pub(super) fn parse_text(text: &str) -> Result<CheckpointText, Error> {
     CheckpointText::parse(text).map_err(|error| Error::invalid("checkpoint", error))
-}
-
-/// Sends one write from the background thread, because the caller may have no runtime.
-async fn send(
-    sessions: &Arc<Sessions>,
-    lock: &str,
-    body: SaveCheckpoint,
-) -> Result<CheckpointSaved, Error> {
-    sessions.check_open()?;
-    let path = route::checkpoint(lock);
-    let (mut caller, saved) = oneshot::channel();
-    let alive = sessions.clone();
-    sessions.spawn(async move {
-        let transport = &alive.transport;
-        let mut request = transport.request(Method::Put, path, to_json(&body));
-        request.stops_at_quota = true;
-        let result = transport
-            .call_until(&mut request, from_json, caller.closed())
-            .await;
-        // The caller may have dropped its future.
-        let _ = caller.send(result.map(|response| response.body));
-    });
-    saved.await.unwrap_or(Err(Error::Closed))
 }

@@ -4,10 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use lockring_core::{Fence, SessionId};
-use tokio::sync::oneshot;
 
 use super::checkpoint::{check_mode, parse_text};
-use super::keep::{HeldLeases, Lease, ReleaseOptions, ReleaseRequest, Released, as_loss};
+use super::keep::{HeldLeases, Lease};
+use super::release::{ReleaseOptions, as_loss};
 use super::validity::Revocation;
 use crate::client::Client;
 use crate::durations;
@@ -215,8 +215,9 @@ impl LockGuard {
     /// Saves a checkpoint for the lock's next holder: a text of up to 4 KiB, without NUL. When this
     /// method succeeds, the checkpoint is durable.
     ///
-    /// A call that fails or is cancelled may still take effect, but never after a later call has
-    /// succeeded.
+    /// A call that fails or is cancelled may still take effect, even if it reports that the lock is
+    /// lost, but never after a later call has succeeded. Calls that overlap share writes: a newer
+    /// text replaces one that has not been sent yet, and both calls complete with its write.
     ///
     /// ```no_run
     /// # async fn example(client: lockring_client::Client) -> Result<(), lockring_client::Error> {
@@ -255,14 +256,27 @@ impl LockGuard {
             version: 0,
             delete: text.is_none().then_some(true),
             text,
+            tag: None,
         };
-        let save =
-            self.held.checkpoints[at].save(self.client.sessions(), lease.lock.as_str(), body);
-        let saved = self.run(save).await?.map_err(as_loss);
+        let save = self.held.checkpoints[at].save(self.client.sessions(), body);
+        let saved = self.run_save(save).await;
         if let Err(Error::Lost(cause)) = &saved {
             self.held.validity.lose(cause.clone());
         }
         saved
+    }
+
+    /// Like [`Self::run`], but a save that the cluster has acknowledged succeeds even if the lease
+    /// has ended since, for example because the client was closed.
+    async fn run_save(&self, save: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+        if let Some(cause) = self.held.validity.loss() {
+            return Err(Error::Lost(cause));
+        }
+        tokio::select! {
+            biased;
+            saved = save => saved,
+            cause = self.lost() => Err(Error::Lost(cause)),
+        }
     }
 
     /// Saves a checkpoint and releases the lock, in a single write.
@@ -270,7 +284,7 @@ impl LockGuard {
     /// # Errors
     /// See [`Self::save`] and [`Self::release`]. After an error, the checkpoint may not have been
     /// saved, and the lock is released as if the guard had been dropped.
-    pub async fn save_and_release(mut self, text: impl AsRef<str>) -> Result<(), Error> {
+    pub async fn save_and_release(self, text: impl AsRef<str>) -> Result<(), Error> {
         check_mode(self.mode())?;
         let write = self.held.checkpoints[0].last_write(parse_text(text.as_ref())?);
         let options = ReleaseOptions {
@@ -284,9 +298,12 @@ impl LockGuard {
     /// release continues in the background.
     ///
     /// # Errors
-    /// Returns [`Error::Lost`] if the lease had already ended, in which case another client may
-    /// have held the lock in the meantime. If the request fails for another reason, the client
-    /// keeps trying to release the lock in the background, for up to the TTL.
+    /// Returns [`Error::Lost`] if the lease was no longer valid, if an operator has ended it, or if
+    /// the cluster no longer knows. Another client may then have held the lock in the meantime. A
+    /// lease that runs out while the release is on its way is no loss.
+    ///
+    /// If the request fails for another reason, the client keeps trying to release the lock in the
+    /// background, for up to the TTL.
     pub async fn release(self) -> Result<(), Error> {
         self.send_release(ReleaseOptions::default()).await
     }
@@ -316,36 +333,19 @@ impl LockGuard {
         }
     }
 
-    /// Like [`Self::release`], for a holder whose session others may have added leases to. Returns
-    /// `false` if such a lease could have made up for the loss of this one.
-    ///
-    /// # Errors
-    /// See [`Self::release`].
-    #[doc(hidden)]
-    pub async fn release_with_session(self) -> Result<bool, Error> {
-        let released = self.request_release(ReleaseOptions::default()).await?;
-        Ok(released == Released::ByName)
-    }
-
-    async fn send_release(self, options: ReleaseOptions) -> Result<(), Error> {
-        self.request_release(options).await.map(drop)
-    }
-
     /// Asks the background task to release the lock, and waits for the result.
-    async fn request_release(self, options: ReleaseOptions) -> Result<Released, Error> {
+    async fn send_release(self, options: ReleaseOptions) -> Result<(), Error> {
         self.client.sessions().check_process()?;
         durations::PERIOD.check(options.once_per)?;
-        let (result, released) = oneshot::channel();
-        // If the lease is lost, the task drops this request without replying.
-        drop(self.held.release.send(ReleaseRequest { options, result }));
-        if let Ok(released) = released.await {
+        let validity = self.held.validity.clone();
+        if let Ok(released) = self.held.release(options).await {
             return released;
         }
         if self.client.sessions().check_open().is_err() {
             // The shutdown has not waited for this release, and the process may be about to exit.
             let _ = self.client.close().await;
         }
-        Err(self.held.validity.loss().map_or(Error::Closed, Error::Lost))
+        Err(validity.loss().map_or(Error::Closed, Error::Lost))
     }
 }
 
@@ -374,9 +374,7 @@ impl Completion {
 impl Drop for Completion {
     fn drop(&mut self) {
         if let Some(guard) = self.guard.take() {
-            let options = with_period(self.period);
-            let (result, _) = oneshot::channel();
-            drop(guard.held.release.send(ReleaseRequest { options, result }));
+            drop(guard.held.release(with_period(self.period)));
         }
     }
 }

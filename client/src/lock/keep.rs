@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lockring_core::{Fence, LockName, Mode, SessionId};
 use tokio::sync::oneshot;
@@ -11,13 +10,14 @@ use tokio::sync::oneshot;
 use super::acquire::{AcquiredLeases, Acquisition};
 use super::checkpoint::CheckpointState;
 use super::events;
+use super::release::ReleaseOptions;
 use super::validity::{LockSession, Validity};
-use crate::countdown::{DRIFT_DIVISOR, millis, sleep_until};
+use crate::countdown::{Allowance, sleep_until};
 use crate::error::{Error, LostCause};
 use crate::log::log;
 use crate::session::WorkGuard;
 use crate::session::liveness::LivenessEntry;
-use crate::wire::{CheckpointWrite, ErrorCode, GrantedLease, Release};
+use crate::wire::GrantedLease;
 
 /// One of the leases of a [`MultiGuard`](crate::MultiGuard).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,32 +51,33 @@ pub(super) struct HeldLeases {
     /// Ordered by lock name.
     pub(super) leases: Vec<Lease>,
     /// The checkpoint of each lease.
-    pub(super) checkpoints: Vec<CheckpointState>,
+    pub(super) checkpoints: Vec<Arc<CheckpointState>>,
     pub(super) validity: Arc<Validity>,
     #[cfg_attr(windows, expect(dead_code, reason = "only Unix has liveness files"))]
     pub(super) liveness: Option<Arc<LivenessEntry>>,
-    pub(super) release: oneshot::Sender<ReleaseRequest>,
+    release: oneshot::Sender<ReleaseRequest>,
 }
 
 /// An explicit release, sent from the guard to the task. The task replies on `result`.
-pub(super) struct ReleaseRequest {
-    pub(super) options: ReleaseOptions,
-    pub(super) result: oneshot::Sender<Result<Released, Error>>,
+struct ReleaseRequest {
+    options: ReleaseOptions,
+    /// Why the leases were no longer valid when the holder called the release, if they were not.
+    loss: Option<LostCause>,
+    result: oneshot::Sender<Result<(), Error>>,
 }
 
-/// How the cluster has confirmed that a release ended the leases.
-#[derive(PartialEq, Eq)]
-pub(super) enum Released {
-    ByName,
-    /// The session had at least as many leases as were acquired.
-    ByNumber,
-}
-
-/// What the release of a single lock does in addition.
-#[derive(Default)]
-pub(super) struct ReleaseOptions {
-    pub(super) once_per: Option<Duration>,
-    pub(super) checkpoint: Option<CheckpointWrite>,
+impl HeldLeases {
+    /// Asks the task to release the leases. If they are lost, the task does not reply.
+    pub(super) fn release(self, options: ReleaseOptions) -> oneshot::Receiver<Result<(), Error>> {
+        let loss = self.validity.loss();
+        let (result, released) = oneshot::channel();
+        drop(self.release.send(ReleaseRequest {
+            options,
+            loss,
+            result,
+        }));
+        released
+    }
 }
 
 impl Acquisition {
@@ -104,13 +105,14 @@ impl Acquisition {
         };
 
         let validity = &acquired.validity;
+        let checkpoints: Vec<_> = acquired.leases.iter().map(CheckpointState::of).collect();
         let (release, mut release_requested) = oneshot::channel();
         // If the caller is gone, `release` is dropped here, and the task releases the locks as it
         // does for a dropped guard.
         drop(caller.send(Ok(HeldLeases {
             session: acquired.session,
             leases: acquired.leases.iter().map(Lease::of).collect(),
-            checkpoints: acquired.leases.iter().map(CheckpointState::of).collect(),
+            checkpoints: checkpoints.clone(),
             validity: validity.clone(),
             liveness: session.session.liveness.clone(),
             release,
@@ -118,10 +120,16 @@ impl Acquisition {
 
         let follow_events =
             async { Box::pin(events::follow_session(self.transport(), &acquired)).await };
+        let client_closed = async {
+            work.stopped().await;
+            for checkpoint in &checkpoints {
+                checkpoint.settled().await;
+            }
+        };
         let request = tokio::select! {
             biased;
             request = &mut release_requested => request.ok(),
-            () = work.stopped() => {
+            () = client_closed => {
                 validity.lose(LostCause::Closed);
                 None
             }
@@ -129,9 +137,15 @@ impl Acquisition {
             never = follow_events, if self.options.follows_events => match never {},
         };
 
-        match validity.loss() {
+        // A lease that runs out after the holder has called the release is no loss.
+        let loss = request
+            .as_ref()
+            .map_or_else(|| validity.loss(), |it| it.loss.clone());
+        match loss {
             None => match request {
-                Some(ReleaseRequest { options, result }) => {
+                Some(ReleaseRequest {
+                    options, result, ..
+                }) => {
                     // The holder may have dropped its future.
                     let _ = result.send(Box::pin(self.release(session, &acquired, options)).await);
                 }
@@ -151,9 +165,7 @@ impl Acquisition {
                     registration,
                 } = session;
                 drop(registration);
-                // The local deadline, `session.end`, is 1% of the TTL early to allow for clock
-                // drift. Add that 1% back in order to wait for the full TTL.
-                let expiry = session.end.plus(session.ttl / DRIFT_DIVISOR);
+                let expiry = session.end.plus(Allowance::default().of(session.ttl));
                 let mut request = request;
                 if !release_requested.is_terminated() {
                     let leave_at_shutdown = async {
@@ -194,53 +206,5 @@ impl Acquisition {
                 dropped.remove(&lease.fence);
             }
         });
-    }
-
-    /// Releases the locks. On error, the session is dropped, which closes it in the background and
-    /// thereby still releases the locks.
-    async fn release(
-        &self,
-        session: LockSession,
-        acquired: &AcquiredLeases,
-        options: ReleaseOptions,
-    ) -> Result<Released, Error> {
-        // Closing a session can neither start a period nor write a checkpoint.
-        if let [lease] = &*acquired.leases
-            && (options.once_per.is_some() || options.checkpoint.is_some())
-        {
-            let body = Release {
-                session: Some(acquired.session),
-                owner: None,
-                fence: Some(lease.fence),
-                once_per_ms: options.once_per.map(millis),
-                checkpoint: options.checkpoint,
-            };
-            let released = self.transport().release(lease.lock.as_str(), &body).await;
-            return released.map(|_| Released::ByName).map_err(as_loss);
-        }
-
-        drop(session.registration);
-        let closed = session.session.close().await.map_err(as_loss)?;
-        // The command of `lockring exec` can add leases to the session, so prefer the list to the
-        // number. After a retry, only the number is known.
-        let is_listed =
-            |lease: &GrantedLease| closed.released.iter().any(|it| it.fence == lease.fence);
-        let total = closed.released_total as usize;
-        if acquired.leases.iter().all(is_listed) {
-            Ok(Released::ByName)
-        } else if closed.released.len() < total && total >= acquired.leases.len() {
-            Ok(Released::ByNumber)
-        } else {
-            Err(Error::Lost(LostCause::Broken { reason: None }))
-        }
-    }
-}
-
-/// Converts a rejection that implies a lost lease into [`Error::Lost`], so that the holder sees the
-/// same error whether the client or the cluster detected the loss.
-pub(super) fn as_loss(error: Error) -> Error {
-    match error.code() {
-        Some(ErrorCode::FenceStale) => Error::Lost(LostCause::Broken { reason: None }),
-        _ => error.session_lost().map_or(error, Error::Lost),
     }
 }

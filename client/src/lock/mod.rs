@@ -19,10 +19,12 @@ mod checkpoint;
 mod events;
 mod guard;
 mod keep;
+mod release;
 mod request;
 mod validity;
 
 pub use guard::{LockGuard, MultiGuard};
 pub use keep::Lease;
+pub use release::release_result;
 pub use request::LockRequest;
 pub use validity::Revocation;

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::acquire::{Acquisition, Options};
 use super::guard::{LockGuard, MultiGuard};
 use crate::client::Client;
+use crate::countdown::Allowance;
 use crate::durations;
 use crate::error::Error;
 use crate::wire::{AnyOf, LockName, Mode, Want, Wants};
@@ -181,7 +182,8 @@ impl<G> LockRequest<G> {
     }
 
     /// Sets the session's TTL, which determines how long other clients must wait for the lock if
-    /// this process crashes or is partitioned from the cluster. Default: 10 s.
+    /// this process crashes or is partitioned from the cluster. The default is that of the
+    /// cluster, normally 10 s.
     ///
     /// The TTL must be between 500 ms and 30 days, and the cluster can be configured with narrower
     /// limits.
@@ -220,6 +222,14 @@ impl<G> LockRequest<G> {
     /// subscription occupies a connection for as long as the lock is held.
     pub const fn follow_events(mut self) -> Self {
         self.options.follows_events = true;
+        self
+    }
+
+    /// Allows only for the drift of the clock. This is for `lockring exec`, which has margins of
+    /// its own, and runs only on Linux, where NTP does not slew the clock of this crate.
+    #[doc(hidden)]
+    pub const fn without_slew_allowance(mut self) -> Self {
+        self.options.allowance = Allowance::Drift;
         self
     }
 

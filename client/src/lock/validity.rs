@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use crate::countdown::{BootTime, countdown_end, lifetime, sleep_until};
+use crate::countdown::{Allowance, BootTime, countdown_end, lifetime, sleep_until};
 use crate::error::{Error, LostCause};
 use crate::locked;
 use crate::session::Session;
@@ -50,6 +50,7 @@ pub(super) struct Validity {
     /// a concurrent renewal therefore sees the expiry too, and cannot make the lease valid again.
     state: Mutex<State>,
     changed: Notify,
+    allowance: Allowance,
 }
 
 struct State {
@@ -93,7 +94,7 @@ impl State {
 }
 
 impl Validity {
-    pub(super) fn new(session_end: BootTime) -> Self {
+    pub(super) fn new(session_end: BootTime, allowance: Allowance) -> Self {
         let state = Mutex::new(State {
             session_end,
             lease_end: BootTime::NEVER,
@@ -104,7 +105,11 @@ impl Validity {
             is_delivered: false,
         });
         let changed = Notify::new();
-        Self { state, changed }
+        Self {
+            state,
+            changed,
+            allowance,
+        }
     }
 
     pub(super) fn remaining(&self) -> Duration {
@@ -155,8 +160,11 @@ impl Validity {
         .await
     }
 
-    /// Records that `leases` were granted, and that their maximum hold time runs out at `end`.
-    pub(super) fn grant(&self, leases: &[GrantedLease], end: BootTime) {
+    /// Records that `leases` were granted, with a maximum hold time of `hold` after `sent`.
+    pub(super) fn grant(&self, leases: &[GrantedLease], sent: BootTime, hold: Option<Duration>) {
+        let end = hold.map_or(BootTime::NEVER, |hold| {
+            self.allowance.countdown_end(sent, hold)
+        });
         self.update(|state| {
             state.check.awaited = None;
             state.check.awaits_any = None;
@@ -173,7 +181,9 @@ impl Validity {
 
     /// Records a revocation whose deadline is `in_ms` after `sent`. The earliest deadline applies.
     pub(super) fn revoke(&self, reason: &str, sent: BootTime, in_ms: u64) {
-        let end = countdown_end(sent, Duration::from_millis(in_ms));
+        let end = self
+            .allowance
+            .countdown_end(sent, Duration::from_millis(in_ms));
         self.update(|state| {
             state.lease_end = state.lease_end.min(end);
             state.revoked = Some(reason.to_owned());
@@ -232,8 +242,8 @@ impl Validity {
                 return;
             }
         };
-        let end = countdown_end(sent, lifetime(renewed.expires_in_ms));
-        session.session.end = session.session.end.max(end);
+        let left = lifetime(renewed.expires_in_ms);
+        session.session.end = session.session.end.max(countdown_end(sent, left));
 
         for lease in &renewed.revoked {
             // Ignore revocations of other leases. The command that `lockring exec` runs can acquire
@@ -243,7 +253,8 @@ impl Validity {
             }
         }
         self.update(|state| {
-            state.session_end = session.session.end;
+            let end = self.allowance.countdown_end(sent, left);
+            state.session_end = state.session_end.max(end);
             let held = &state.check.held;
             if held.iter().any(|it| renewed.missing.contains(&it.fence)) {
                 state.lost = Some(LostCause::Broken { reason: None });

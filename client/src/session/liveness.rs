@@ -313,6 +313,14 @@ pub(crate) fn files(directory: &Path, cluster: u64) -> io::Result<Vec<PathBuf>> 
     Ok(paths)
 }
 
+/// Deletes the liveness files for this cluster, as far as that is possible.
+pub(crate) fn delete_files(cluster: u64) {
+    let paths = directory().and_then(|directory| files(&directory, cluster));
+    for path in paths.unwrap_or_default() {
+        let _ = fs::remove_file(path);
+    }
+}
+
 /// Returns the directory for liveness files, creating it if necessary.
 ///
 /// # Errors

@@ -73,7 +73,7 @@ pub(crate) struct Sessions {
     is_closed: watch::Sender<bool>,
     /// Wakes the callers of [`Self::stopped`], which must not hold a receiver of `is_closed`.
     closing: Notify,
-    /// The first error that prevented a session from being closed during shutdown.
+    /// The first failure to close a session or to save a checkpoint during shutdown.
     close_error: OnceLock<Error>,
     /// Whether the shutdown has left a session to a guard, whose release can add work later.
     has_left_session: AtomicBool,
@@ -126,6 +126,13 @@ impl Sessions {
             return Err(Error::Closed);
         }
         Ok(())
+    }
+
+    /// Makes the shutdown fail with `error`, if the client is closing.
+    pub(crate) fn report_to_close(&self, error: &Error) {
+        if *self.is_closed.borrow() {
+            self.close_error.get_or_init(|| error.clone());
+        }
     }
 
     pub(crate) fn start_work(&self) -> WorkGuard {
@@ -255,11 +262,9 @@ impl Sessions {
     ) -> Result<Closed, Error> {
         let mut request = self.transport.request(Method::Delete, path, Vec::new());
         let ended = self.transport.call(&mut request, from_json).await;
-        let has_ended = match &ended {
-            Ok(_) => true,
-            Err(error) => error.session_lost().is_some(),
-        };
-        if has_ended && let Some(liveness) = liveness {
+        if has_ended(&ended)
+            && let Some(liveness) = liveness
+        {
             liveness.remove();
         }
         Ok(ended?.body)
@@ -291,6 +296,13 @@ pub(crate) async fn report_death(
             ended => return ended.map(drop),
         }
     }
+}
+
+fn has_ended<T>(close: &Result<T, Error>) -> bool {
+    close
+        .as_ref()
+        .err()
+        .is_none_or(|error| error.session_lost().is_some())
 }
 
 fn default_owner() -> Option<Owner> {
@@ -352,9 +364,9 @@ impl Session {
     pub(crate) async fn close(self) -> Result<Closed, Error> {
         let path = route::session(self.id);
         let liveness = self.liveness.as_deref();
-        let closed = self.sessions.send_end(path, liveness).await?;
-        self.may_exist.store(false, Ordering::Relaxed);
-        Ok(closed)
+        let closed = self.sessions.send_end(path, liveness).await;
+        self.may_exist.store(!has_ended(&closed), Ordering::Relaxed);
+        closed
     }
 
     /// Lets the client's shutdown finish while this session stays in the cluster.
@@ -392,9 +404,7 @@ impl Drop for Session {
                 && error.session_lost().is_none()
             {
                 if !error.is_temporary() || BootTime::now() >= expiry {
-                    if *sessions.is_closed.borrow() {
-                        sessions.close_error.get_or_init(|| error);
-                    }
+                    sessions.report_to_close(&error);
                     break;
                 }
                 sleep(RETRY_DELAY).await;

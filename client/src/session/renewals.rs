@@ -49,19 +49,19 @@ const UNREAD_MAX: usize = 8;
 /// The value is high enough that a request also stays within the limit on the number of sessions.
 const SESSION_BYTES: usize = BODY_BYTES_MAX / SESSIONS_PER_REQUEST_MAX;
 /// A session starts a round once its TTL divided by this value has passed since its last renewal.
-const DUE_DIVISOR: u32 = 3;
+pub(crate) const DUE_DIVISOR: u32 = 3;
 /// A session joins another session's round once its TTL divided by this value has passed.
-const ELIGIBLE_DIVISOR: u32 = 6;
+pub(crate) const ELIGIBLE_DIVISOR: u32 = 6;
 /// A round's hedge delay is its shortest TTL divided by this value, up to the attempt timeout.
-const HEDGE_DIVISOR: u32 = 6;
+pub(crate) const HEDGE_DIVISOR: u32 = 6;
 /// The maximum number of hedged requests for one late request to a single endpoint. If each reaches
 /// a frozen node with a probability of one third, all of them do so in one case out of 6,561.
-const HEDGES_MAX: u32 = 8;
+pub(crate) const HEDGES_MAX: u32 = 8;
 /// A hedged request cancels the one that was sent this many earlier. Each needs a TLS handshake,
 /// and a node that resumes after a stall skips those of closed connections.
-const OPEN_HEDGES_MAX: usize = 3;
+pub(crate) const OPEN_HEDGES_MAX: usize = 3;
 /// An attempt sends at most one hedged request for each such interval in its hedge delay.
-const HEDGE_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const HEDGE_INTERVAL: Duration = Duration::from_millis(100);
 /// A session's retry delay is its TTL divided by this value, up to [`RETRY_DELAY_MAX`].
 const RETRY_DIVISOR: u32 = 24;
 

@@ -177,9 +177,10 @@ pub(super) fn problem(code: ErrorCode) -> String {
     response(code.status(), &Problem::new(code, "test"))
 }
 
-fn gone(cause: lockring_core::SessionEndCause) -> String {
+fn gone(cause: lockring_core::SessionEndCause, broken: Option<wire::Fence>) -> String {
     let mut problem = Problem::new(ErrorCode::SessionGone, "gone");
     problem.cause = Some(cause);
+    problem.broken_fence = broken;
     response(problem.status, &problem)
 }
 
@@ -226,14 +227,19 @@ impl Cluster {
             Outcome::Renewed(rows) => match rows[0].1 {
                 // The response for one session consists of the same fields as a row of a batch.
                 Renewal::Until(_) => response(200, &self.renewal(rows[0], request.body())),
-                Renewal::Gone(cause) => gone(cause),
+                Renewal::Gone(cause) => gone(cause, None),
             },
-            Outcome::Closed { released, total } => {
+            Outcome::Closed {
+                released,
+                total,
+                broken,
+            } => {
                 let lease = |(lock, fence)| wire::ClosedLease { lock, fence };
                 let released = released.iter().cloned().map(lease).collect();
                 let closed = wire::Closed {
                     released,
                     released_total: *total,
+                    broken_fence: *broken,
                     replayed,
                 };
                 response(200, &closed)
@@ -398,7 +404,7 @@ pub(super) fn refused(refusal: &Refusal) -> String {
         Refusal::WaitTimeout { .. } => problem(ErrorCode::WaitTimeout),
         Refusal::FenceStale { .. } => problem(ErrorCode::FenceStale),
         Refusal::LeaseEnded { .. } => problem(ErrorCode::LeaseEnded),
-        Refusal::SessionGone { cause, .. } => gone(*cause),
+        Refusal::SessionGone { cause, broken, .. } => gone(*cause, *broken),
         other => panic!("unexpected refusal: {other:?}"),
     }
 }

@@ -42,11 +42,11 @@ async fn lease_without_renewals_is_lost_early_and_for_good() {
     inject(ALWAYS, "/renew", Delay(1, 6_600));
     let stopped = guard.run(pending::<()>()).await;
     assert!(matches!(stopped, Err(Error::Lost(LostCause::Unreachable))));
-    assert_eq!(now_ms(), 9_900);
+    assert_eq!(now_ms(), 9_000);
     // A late renewal response arrives during this time, but the guard remains invalid. The client
     // does not abandon the session until the full TTL has passed, because the holder may still be
     // stopping.
-    pass(99).await;
+    pass(999).await;
     assert!(!guard.is_valid() && sent(GIVE_UP).is_empty());
     pass(10).await;
     assert_eq!((sent(GIVE_UP).len(), sessions()), (1, 0));
@@ -157,7 +157,7 @@ async fn renewal_shows_what_an_operator_has_done() {
     let reason = revoked.revoke_requested().await.reason;
     assert!(revoked.is_valid() && reason == "why");
     assert_eq!(revoked.lost().await, LostCause::Revoked { reason });
-    assert!((9_900..10_000).contains(&(now_ms() - begun)));
+    assert!((9_300..9_400).contains(&(now_ms() - begun)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,7 +173,7 @@ async fn lease_ends_just_before_its_maximum_hold_time() {
     let client = start();
     let guard = client.lock("db").max_hold(SECOND).await.unwrap();
     assert_eq!(guard.lost().await, LostCause::MaxHold);
-    assert!((990..1_000).contains(&now_ms()));
+    assert!((900..910).contains(&now_ms()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -30,7 +30,9 @@ mod cluster;
 mod found;
 mod http;
 mod locks;
+mod releases;
 mod sessions;
+mod table;
 pub(crate) mod scripted;
 mod program;
 mod simulation;
@@ -204,7 +206,7 @@ async fn sleep_ends_soon_after_the_machine_was_suspended() {
 #[tokio::test]
 async fn connection_that_was_idle_for_long_is_not_used() {
     let endpoint = Endpoint::parse("http://simulated:1").unwrap();
-    let server = Endpoints::new(vec![endpoint], None).pick();
+    let server = Endpoints::new(vec![endpoint]).pick();
     // Idle connections are reused for up to 30 s.
     for (idle_secs, is_used) in [(29, true), (31, false)] {
         NOW.set(Some(0));

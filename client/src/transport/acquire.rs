@@ -31,8 +31,8 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// to get an up-to-date hold time.
 ///
 /// `hold` is the remaining maximum hold time that the grant reports. For example, with a `hold` of
-/// 10 s, the threshold is 200 ms. See [`Acquiring::grant`].
-const HOLD_DIVISOR: u32 = 50;
+/// 10 s, the threshold is 100 ms. See [`Acquiring::grant`].
+pub(crate) const HOLD_DIVISOR: u32 = 100;
 /// Caps [`LONG_POLL_PERMITS`] in a process whose file descriptor limit is very high or infinite.
 const LONG_POLLS_MAX: u64 = 1 << 20;
 

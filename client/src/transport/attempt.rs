@@ -21,7 +21,7 @@ use crate::error::Error;
 use crate::wire::{Batch, BatchResponses, Certainty, route};
 
 /// A server that does not respond to a health check within this time is treated as unresponsive.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The lowest HTTP status code that indicates a server error.
 const SERVER_ERROR_STATUS_MIN: u16 = 500;
 

@@ -26,13 +26,13 @@ use crate::wire::{BatchRequest, BatchResponse, Certainty};
 
 /// Maximum number of batchable requests that are sent directly and are in flight at the same time.
 /// Additional requests are queued for a batch.
-const UNBATCHED_MAX: usize = 8;
+pub(crate) const UNBATCHED_MAX: usize = 8;
 /// Number of batches in flight to one server, above which further batches are extra.
-const BATCHES_MAX: usize = 4;
+pub(crate) const BATCHES_MAX: usize = 4;
 /// Maximum number of batches in flight to one server, including extra ones.
-const WITH_EXTRA_MAX: usize = 16;
+pub(crate) const WITH_EXTRA_MAX: usize = 16;
 /// How long a request waits for a batch to return before an extra batch is sent.
-const EXTRA_DELAY: Duration = Duration::from_millis(6);
+pub(crate) const EXTRA_DELAY: Duration = Duration::from_millis(6);
 /// Maximum number of requests in a batch.
 const REQUESTS_MAX: usize = lockring_core::limits::REQUESTS_PER_BATCH_MAX;
 /// Maximum total size of the paths and bodies in a batch. This is a quarter of the server's body

@@ -14,10 +14,10 @@ use super::connection::Method;
 use super::request::to_json;
 use super::result::from_json;
 use crate::error::Error;
-use crate::wire::{ErrorCode, Release, Released, route};
+use crate::wire::{CheckpointSaved, ErrorCode, Problem, Release, Released, SaveCheckpoint, route};
 
 /// Calls `write` with `version`, and again with the current version for as long as it is stale.
-pub(crate) async fn with_current_version<T, F: Future<Output = Result<T, Error>>>(
+async fn with_current_version<T, F: Future<Output = Result<T, Error>>>(
     mut version: u64,
     mut write: impl FnMut(u64) -> F,
 ) -> Result<T, Error> {
@@ -31,6 +31,40 @@ pub(crate) async fn with_current_version<T, F: Future<Output = Result<T, Error>>
 }
 
 impl Transport {
+    /// Writes a checkpoint, unless the cluster reports a tag for which `is_newer` is true. The call
+    /// then completes with that newer write.
+    pub(crate) async fn save_checkpoint(
+        self: &Arc<Self>,
+        lock: &str,
+        save: &SaveCheckpoint,
+        is_newer: impl Fn(u64) -> bool,
+    ) -> Result<CheckpointSaved, Error> {
+        let newer_write = |problem: &Problem| {
+            let version = problem
+                .version
+                .filter(|_| problem.tag.is_some_and(&is_newer))?;
+            Some(CheckpointSaved {
+                version,
+                replayed: false,
+            })
+        };
+        with_current_version(save.version, |version| {
+            let body = to_json(&SaveCheckpoint {
+                version,
+                ..save.clone()
+            });
+            let mut request = self.request(Method::Put, route::checkpoint(lock), body);
+            request.stops_at_quota = true;
+            async move {
+                match self.call(&mut request, from_json).await {
+                    Ok(response) => Ok(response.body),
+                    Err(error) => error.problem().and_then(newer_write).ok_or(error),
+                }
+            }
+        })
+        .await
+    }
+
     /// Releases a lock, with the write of its checkpoint if `release` has one.
     pub(crate) async fn release(
         self: &Arc<Self>,

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 
 use super::resolver::Resolver;
 use super::tls::Tls;
@@ -46,8 +47,8 @@ fn invalid(text: &str, why: &str) -> Error {
 }
 
 impl Endpoint {
-    /// Parses an address such as `http://10.0.0.1:7420`. The address must include a scheme, a port
-    /// or both, and can include a path prefix.
+    /// Parses an address such as `http://10.0.0.1:7420`. The scheme and the port are optional, and
+    /// the address can include a path prefix.
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] if the address is invalid or uses `https`, which requires
@@ -91,11 +92,10 @@ impl Endpoint {
         let (host, port) = match authority.rsplit_once(':') {
             // In `[::1]`, the last colon is part of the IPv6 address and does not start a port.
             Some((host, port)) if !port.ends_with(']') => (host, port),
-            _ if !text.contains("://") => return Err(invalid(text, "has no port")),
             _ => (authority, if tls.is_some() { "443" } else { "80" }),
         };
         let port = port
-            .parse()
+            .parse::<NonZeroU16>()
             .map_err(|_| invalid(text, "has an invalid port"))?;
 
         let ipv6 = host
@@ -113,7 +113,7 @@ impl Endpoint {
         Ok(Self {
             url: format!("{scheme}://{rest}"),
             host: host.to_owned(),
-            port,
+            port: port.get(),
             path: path.to_owned(),
             resolver: Resolver::default(),
             tls: tls.cloned(),
@@ -181,7 +181,6 @@ mod tests {
         for text in [
             "",
             "http://",
-            "127.0.0.1",
             "http://:7420",
             "http://a:70000",
             "ftp://a:1",

@@ -25,7 +25,6 @@ use super::endpoint::Endpoint;
 use super::request::Pool;
 use super::response::ClusterId;
 use super::retry::Backoff;
-use super::tls::Tls;
 use crate::countdown::BootTime;
 use crate::locked;
 
@@ -158,7 +157,6 @@ impl Server {
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     configured_count: usize,
-    tls: Option<Tls>,
     state: Mutex<State>,
 }
 
@@ -182,12 +180,11 @@ struct FailedServer {
 
 impl Endpoints {
     /// `configured` must not be empty.
-    pub(crate) fn new(configured: Vec<Endpoint>, tls: Option<Tls>) -> Self {
+    pub(crate) fn new(configured: Vec<Endpoint>) -> Self {
         assert!(!configured.is_empty(), "the builder checks this");
         let servers = configured.into_iter().map(Server::new);
         Self {
             configured_count: servers.len(),
-            tls,
             state: Mutex::new(State {
                 servers: servers.collect(),
                 avoided: BTreeMap::new(),
@@ -221,7 +218,7 @@ impl Endpoints {
         if state.servers[0].endpoint.url() == url {
             return;
         }
-        let Ok(endpoint) = Endpoint::parse_with(url, self.tls.as_ref()) else {
+        let Ok(endpoint) = Endpoint::parse_with(url, reporter.endpoint.tls()) else {
             return;
         };
         if endpoint.url() == reporter.endpoint.url() {
@@ -347,7 +344,7 @@ mod tests {
 
     fn three() -> Endpoints {
         let known = ["http://a:1", "http://b:1", "http://c:1"];
-        Endpoints::new(known.map(|url| Endpoint::parse(url).unwrap()).into(), None)
+        Endpoints::new(known.map(|url| Endpoint::parse(url).unwrap()).into())
     }
 
     fn picked(endpoints: &Endpoints) -> String {

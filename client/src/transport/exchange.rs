@@ -123,6 +123,11 @@ impl Transport {
             self.revision.fetch_max(revision, Ordering::Relaxed);
         }
 
+        // A node at its connection limit responds without the headers of its cluster.
+        if status == 429 && response.cluster.is_none() {
+            self.endpoints.failed(server);
+        }
+
         let body = decode_body(status, response.body, decode);
         // Return the connection to the pool only if this is still the preferred server. Otherwise,
         // the connection would stay open without being used.

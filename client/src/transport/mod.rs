@@ -14,8 +14,8 @@
 //! that opened it is running.
 
 pub(crate) mod acquire;
-mod attempt;
-mod batch;
+pub(crate) mod attempt;
+pub(crate) mod batch;
 mod call;
 pub(crate) mod checkpoint;
 pub(crate) mod connection;

@@ -4,7 +4,8 @@ use std::io;
 
 /// Maximum length of the status line and the headers together.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-const HEADERS_MAX: usize = 64;
+/// The number of headers for which there is room at first. Proxies can add many more.
+const HEADERS_USUAL: usize = 64;
 /// Maximum length of a fully buffered body, which is twice that of the largest batch response.
 /// A body that is read as a stream, such as a backup, has no limit.
 const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -108,9 +109,17 @@ impl ResponseReader {
     /// Parses the status line and headers. Returns `false` if more bytes are needed.
     pub(crate) fn read_head(&mut self) -> io::Result<bool> {
         loop {
-            let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-            let mut parsed = httparse::Response::new(&mut headers);
-            let end = match parsed.parse(&self.buffer) {
+            let mut usual = [httparse::EMPTY_HEADER; HEADERS_USUAL];
+            let mut many;
+            let mut parsed = httparse::Response::new(&mut usual);
+            let mut status = parsed.parse(&self.buffer);
+            if status == Err(httparse::Error::TooManyHeaders) {
+                // A header line has at least three bytes.
+                many = vec![httparse::EMPTY_HEADER; HEAD_BYTES_MAX / 3];
+                parsed = httparse::Response::new(&mut many);
+                status = parsed.parse(&self.buffer);
+            }
+            let end = match status {
                 Ok(httparse::Status::Complete(end)) => end,
                 Ok(httparse::Status::Partial) if self.buffer.len() > HEAD_BYTES_MAX => {
                     return Err(invalid(format!(
@@ -225,7 +234,8 @@ impl Head {
                 }
                 head.length = Length::Chunked(Chunk::Size);
             } else if is("connection") {
-                if header.value.eq_ignore_ascii_case(b"close") {
+                let mut options = header.value.split(|byte| *byte == b',');
+                if options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close")) {
                     head.keep_alive = false;
                 }
             } else if is(crate::wire::header::REVISION) {
@@ -357,6 +367,17 @@ mod tests {
         lockring-fence: 7\r\nLOCKRING-LEADER: http://127.0.0.1:7420\r\n\r\n{\"fence\":7}";
     const CHUNKED: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\
         Transfer-Encoding: chunked\r\n\r\n5;x=y\r\n{\"fen\r\n6\r\nce\":7}\r\n0\r\nx: y\r\n\r\n";
+
+    #[test]
+    fn proxy_can_add_headers_and_connection_options() {
+        let headers = "x-trace: 1\r\n".repeat(500);
+        let text = format!("HTTP/1.1 204 OK\r\n{headers}Connection: TE, Close\r\n\r\n");
+        let reader = read(text.as_bytes(), 1_000).unwrap();
+        assert_eq!(
+            (reader.response().status, reader.keeps_alive()),
+            (204, false)
+        );
+    }
 
     #[test]
     fn response_is_parsed_however_it_is_split() {

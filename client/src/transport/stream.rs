@@ -20,7 +20,7 @@ use crate::wire::{Certainty, route};
 
 /// How long a stream can be idle before its server is treated as unreachable or paused. Servers
 /// send an SSE comment every second as a heartbeat.
-const READ_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// The initial backoff between attempts to open a stream. This is also the delay before
 /// reconnecting after an interruption.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);

@@ -1,10 +1,11 @@
 //! The access token of a client.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::connection::is_visible_ascii;
 use crate::error::Error;
+use crate::locked;
 use crate::text::{clean, read_secret};
 
 /// An access token that is either fixed or read from a file. Clones share the last valid value.
@@ -34,9 +35,9 @@ impl Token {
         if let Some(path) = &self.file {
             // Omit the path, which by mistake may be the token itself.
             let unreadable = |error| format!("cannot be read from its file: {error}");
-            // The contents are not needed here. `get` ignores read errors, so this read exists only
-            // to report why the file is unreadable.
-            read_secret(path).map_err(|error| Error::invalid("access token", unreadable(error)))?;
+            // Keep the contents, because a pipe can be read only once.
+            *locked(&self.last_valid) = read_secret(path)
+                .map_err(|error| Error::invalid("access token", unreadable(error)))?;
         }
         if !is_visible_ascii(&self.get()) {
             return Err(Error::invalid(
@@ -52,10 +53,7 @@ impl Token {
     /// returns the last valid token.
     pub(crate) fn get(&self) -> String {
         let contents = self.file.as_deref().map(read_secret);
-        let mut last_valid = self
-            .last_valid
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_valid = locked(&self.last_valid);
         if let Some(Ok(text)) = contents
             && is_visible_ascii(&text)
         {

@@ -23,6 +23,10 @@ pub struct SaveCheckpoint {
     /// If `true`, the checkpoint is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delete: Option<bool>,
+    /// A number of your choice, such as a counter, for processes that share the lease. A later
+    /// write that fails with `version_stale` receives it, and can tell which text is newer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tag: Option<u64>,
 }
 
 /// The write of a checkpoint that a release carries. Exactly one of `text` and `delete` is

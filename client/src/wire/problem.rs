@@ -57,6 +57,10 @@ pub struct Problem {
         deserialize_with = "super::known"
     )]
     pub cause: Option<SessionEndCause>,
+    /// For `session_gone`, if the request closes the session: the lowest fencing token among the
+    /// session's leases that an operator has broken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub broken_fence: Option<Fence>,
     /// For `fence_stale`: the fencing token of the lock's most recent lease. `null` if the lock is
     /// free or if the request concerns a ring.
     #[serde(
@@ -68,6 +72,9 @@ pub struct Problem {
     /// For `version_stale`: the current version of the checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
+    /// For `version_stale`: the last `tag` with which the lease has written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tag: Option<u64>,
     /// For `invalid`: the name of the invalid field, parameter or header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,

@@ -337,6 +337,11 @@ pub struct Closed {
     /// Number of leases that ended with the session, also after a retry.
     #[serde(default)]
     pub released_total: u32,
+    /// The lowest fencing token among the session's leases that an operator has broken, also after
+    /// a retry. A lease that has reached its `max_hold_ms` or the deadline of a revocation does not
+    /// count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub broken_fence: Option<Fence>,
     /// Whether this response repeats the result of an earlier request with the same
     /// `Idempotency-Key`.
     #[serde(default)]

@@ -41,7 +41,7 @@ export class Lock {
   readonly #isExclusive: boolean;
   /**
    * Whether the application has read `signal` or called `release`. If so, it has had a way to
-   * detect a loss, and the end of an `await using` block does not report the loss.
+   * detect a loss, and the end of an `await using` block does not report the same loss again.
    */
   #isWatched = false;
 
@@ -182,15 +182,15 @@ export class Lock {
   /**
    * Releases the lock at the end of an `await using` block.
    *
-   * If the lock was lost, this throws a `LockLostError`, but only if the application has neither
-   * read `signal` nor called `release`. An application that did either can detect the loss itself,
-   * and throwing here could mask an error from the block.
+   * If the lock was lost, this throws a `LockLostError`, unless `release` or a `signal` that the
+   * application has read has already reported the loss. Throwing again could mask an error from the
+   * block.
    *
    * If a pending save fails, this throws its error. Any other failure only causes a warning,
    * because the lease then expires with its TTL.
    */
   async [Symbol.asyncDispose](): Promise<void> {
-    const isWatched = this.#isWatched;
+    const isLossKnown = this.#isWatched && this.#session.hasEnded;
     const wasReleased = this.#session.isClosed;
     const saves = wasReleased ? undefined : this.#session.finishSaves();
     const [saved, released] = await Promise.allSettled([saves, this.release()]);
@@ -198,7 +198,7 @@ export class Lock {
     if (released.status === "fulfilled") return;
 
     if (released.reason instanceof LockLostError) {
-      if (!isWatched) throw released.reason;
+      if (!isLossKnown) throw released.reason;
     } else if (!wasReleased) {
       this.#session.warnOfFailedRelease(released.reason);
     }

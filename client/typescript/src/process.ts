@@ -39,7 +39,10 @@ export function isWriterAlive(text: string): boolean {
 
 /** Returns NaN if the process does not exist. */
 function startTime(directory: string): number {
-  return Number(readStat(directory)?.[START_TIME]);
+  // The kernel adds the offset in unsigned 64-bit nanoseconds, so a negative sum wraps around.
+  const wrap = Math.ceil((2 ** 64 / 1e9) * TICKS_PER_SECOND);
+  const ticks = Number(readStat(directory)?.[START_TIME]);
+  return ticks > wrap / 2 ? ticks - wrap : ticks;
 }
 
 /** Returns the ticks that this process's time namespace adds to each start time that it reads. */

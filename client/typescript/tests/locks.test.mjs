@@ -146,6 +146,13 @@ describe("client", { concurrency: 4 }, () => {
     await assert.rejects(unwatched[Symbol.asyncDispose](), LockLostError);
   });
 
+  it("reports a break that only the end of the block reveals", async () => {
+    const lock = await client.lock("revealed", { ttlMs: 600_000 });
+    assert.ok(!lock.signal.aborted);
+    await call("/v1/locks/revealed/break", { reason: "test" });
+    await assert.rejects(lock[Symbol.asyncDispose](), LockLostError);
+  });
+
   it("loses a lock before the next client gets it, also without a connection", async () => {
     let isCutOff = false;
     const respond = (_, forward) => (isCutOff ? new Promise(() => {}) : forward());

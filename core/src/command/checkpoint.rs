@@ -25,6 +25,9 @@ pub struct SaveCheckpoint {
     pub fence: Fence,
     /// The change.
     pub write: CheckpointWrite,
+    /// A number that the lease retains, and that [`Refusal::VersionStale`] reports. Processes that
+    /// share a lease use it to find out whose write is newer.
+    pub tag: Option<u64>,
 }
 
 /// Deletes the checkpoint of a lock on behalf of an operator.
@@ -52,7 +55,8 @@ impl CheckpointWrite {
         }
         let (_, version) = machine.checkpoint_for(lock, fence);
         if version != self.version {
-            return Err(Refusal::VersionStale { version });
+            let tag = machine.checkpoints.tags.get(&fence).copied();
+            return Err(Refusal::VersionStale { version, tag });
         }
 
         match &self.text {
@@ -74,13 +78,18 @@ impl Operation for SaveCheckpoint {
             cost: 1,
             is_high_priority: false,
             dedup: Dedup::Exact,
-            level: level::CHECKPOINTS,
+            level: self
+                .tag
+                .map_or(level::CHECKPOINTS, |_| level::CHECKPOINT_TAG),
         }
     }
 
     fn run(&self, machine: &mut Machine) -> Result<Outcome, Refusal> {
         self.write
             .run(machine, self.session, &self.lock, self.fence)?;
+        if let Some(tag) = self.tag {
+            machine.checkpoints.tags.insert(self.fence, tag);
+        }
         Ok(Outcome::CheckpointSaved {
             version: machine.revision,
         })
@@ -104,7 +113,7 @@ impl Operation for DeleteCheckpoint {
             return Ok(Outcome::CheckpointDeleted { existed: false });
         };
         if self.version.is_some_and(|expected| expected != version) {
-            return Err(Refusal::VersionStale { version });
+            return Err(Refusal::VersionStale { version, tag: None });
         }
         machine.delete_checkpoint(&self.lock);
         Ok(Outcome::CheckpointDeleted { existed: true })

@@ -117,7 +117,7 @@ impl Machine {
 
         let Some(session) = self.sessions.get(id) else {
             let cause = self.sessions.cause(id);
-            return Outcome::Refused(Refusal::SessionGone { session: id, cause });
+            return Outcome::Refused(Refusal::session_gone(id, cause));
         };
         *expires_at = session.expires_at;
 
@@ -206,9 +206,10 @@ fn compact_outcome(outcome: &Outcome) -> Option<Outcome> {
             }
             Outcome::GrantedAll(GrantedAll { leases, ..*all })
         }
-        Outcome::Closed { total, .. } => Outcome::Closed {
+        Outcome::Closed { total, broken, .. } => Outcome::Closed {
             released: Vec::new(),
             total: *total,
+            broken: *broken,
         },
         Outcome::Refused(Refusal::Held { lock, queue, .. }) => Outcome::Refused(Refusal::Held {
             lock: lock.clone(),

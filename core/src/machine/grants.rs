@@ -10,6 +10,7 @@ use crate::DelayCause;
 use crate::deadlines::DeadlineKind;
 use crate::event::{EventData, LeaseEnd, LeaseTimes};
 use crate::fence::{Fence, FenceCounter};
+use crate::level;
 use crate::limits::HOLD_MS_MAX;
 use crate::lock::{Delay, Extras, Lease, LeaseSpec, Lock, PermitIndex};
 use crate::mode::Mode;
@@ -177,13 +178,17 @@ impl Machine {
     /// too, and the lock is granted to its next waiters.
     pub(crate) fn end_lease(&mut self, lock: &LockName, fence: Fence, cause: LeaseEnd) {
         let session_cause = session_end_cause(&cause);
+        let is_broken = matches!(cause, LeaseEnd::Broken { .. });
         let (lease, was_alone) = self.locks.end_lease(lock, fence);
         self.finish_lease(lock, &lease, cause);
 
         let session = self
             .sessions
-            .row(lease.session)
+            .row_mut(lease.session)
             .expect("every lease has a session");
+        if is_broken && self.level >= level::BROKEN_LEASE {
+            session.broken = Some(session.broken.map_or(fence, |other| other.min(fence)));
+        }
         let token_id = session.token_id;
         let delay_ms = u64::from(session.lock_delay_ms);
         if session.was_opened_for_lease(lock) {
@@ -230,6 +235,7 @@ impl Machine {
         };
         self.usage.remove(session.token_id, lease.usage(lock));
         self.checkpoints.deletions.remove(&lease.fence);
+        self.checkpoints.tags.remove(&lease.fence);
 
         let data = EventData::LeaseEnded {
             lock: lock.clone(),
@@ -362,7 +368,7 @@ impl Machine {
                     Some(_) => SessionEndCause::Expired,
                     None => self.sessions.cause(id),
                 };
-                let refusal = Refusal::SessionGone { session: id, cause };
+                let refusal = Refusal::session_gone(id, cause);
                 self.end_wait(lock, ticket, Some(refusal));
                 self.effects.ending.push_back((id, cause));
             } else if !admitted {

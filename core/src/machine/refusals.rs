@@ -4,12 +4,13 @@ use alloc::vec::Vec;
 
 use super::Machine;
 use crate::fence::Fence;
+use crate::level;
 use crate::limits::HOLDERS_BYTES_MAX;
 use crate::lock::{Lease, Lock, as_count};
 use crate::mode::Mode;
 use crate::name::{LockName, SessionId};
 use crate::outcome::{Holder, Limit, Refusal, check_limit};
-use crate::session::NewSession;
+use crate::session::{NewSession, Session};
 
 /// The nominal size of one holder in a rejection, in bytes, excluding the owner label and the
 /// value.
@@ -35,7 +36,7 @@ impl Machine {
 
     pub(super) fn session_gone(&self, session: SessionId) -> Refusal {
         let cause = self.sessions.cause(session);
-        Refusal::SessionGone { session, cause }
+        Refusal::session_gone(session, cause)
     }
 
     /// Rejects a new session if its ID belongs to a live session or to a recently ended session.
@@ -90,14 +91,21 @@ impl Machine {
         Refusal::FenceStale { highest_fence }
     }
 
-    /// Checks that the session can have `more` additional leases or waiters without exceeding its
-    /// limit.
+    /// Checks that the session can have `more` additional leases or waiters.
     pub(crate) fn check_leases_per_session(
         &self,
         id: SessionId,
         more: usize,
     ) -> Result<(), Refusal> {
         let session = self.sessions.get(id);
+        if let Some(first) = session.and_then(Session::only_lock)
+            && more > 0
+            && self.level >= level::NO_SECOND_LOCK
+        {
+            let first = first.clone();
+            return Err(Refusal::SecondLock { first });
+        }
+
         let total = session.map_or(0, |it| it.leases as usize + it.waits as usize) + more;
         check_limit(
             total <= self.bounds.leases_per_session,

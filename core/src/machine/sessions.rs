@@ -9,8 +9,8 @@ use crate::event::{EventData, LeaseEnd};
 use crate::level;
 use crate::limits::LISTED_MAX;
 use crate::name::{LockName, Reason, SessionId};
-use crate::outcome::{Outcome, SessionEndCause};
-use crate::session::{NewSession, Session, State};
+use crate::outcome::{Outcome, Refusal, SessionEndCause};
+use crate::session::{EndedSession, NewSession, Session, State};
 use crate::time::Deadline;
 
 impl Machine {
@@ -35,12 +35,25 @@ impl Machine {
         expires_at
     }
 
-    /// Records an unknown ID as ended. Its client has given up a request that would open the
+    /// Returns the rejection for the close of a session that is not alive.
+    ///
+    /// An unknown ID is recorded as ended. Its client has given up a request that would open the
     /// session, and that request may still arrive.
-    pub(crate) fn close_unknown(&mut self, id: SessionId) {
-        if self.level >= level::OPENING_ACQUIRE && !self.sessions.is_id_used(id) {
-            let cause = SessionEndCause::NeverExisted;
-            self.sessions.ended.push(id, cause, self.level);
+    pub(crate) fn close_again(&mut self, session: SessionId) -> Refusal {
+        let unknown = EndedSession {
+            session,
+            cause: SessionEndCause::NeverExisted,
+            broken: None,
+        };
+        if self.level >= level::OPENING_ACQUIRE && !self.sessions.is_id_used(session) {
+            self.sessions.ended.push(unknown.clone(), self.level);
+        }
+
+        let ended = self.sessions.ended.get(session).unwrap_or(&unknown);
+        Refusal::SessionGone {
+            session,
+            cause: ended.cause,
+            broken: ended.broken,
         }
     }
 
@@ -74,8 +87,13 @@ impl Machine {
         } else {
             0
         };
+        let broken = self.sessions.get(id).expect("it is alive").broken;
         self.end_session(id, cause, reason);
-        Outcome::Closed { released, total }
+        Outcome::Closed {
+            released,
+            total,
+            broken,
+        }
     }
 
     /// Handles the deadline of a session. A live session expires. For a session that has already
@@ -148,8 +166,13 @@ impl Machine {
 
         let session = self.sessions.get(id).expect("it is alive");
         self.usage.remove(session.token_id, session.usage());
+        let ended = EndedSession {
+            session: id,
+            cause,
+            broken: session.broken,
+        };
         let (state, expires_at) = self.sessions.end(id, cause, reason, self.clock);
-        self.sessions.ended.push(id, cause, self.level);
+        self.sessions.ended.push(ended, self.level);
         if !matches!(state, State::Waiting(_)) {
             self.deadlines.remove(expires_at, DeadlineKind::Session(id));
         }

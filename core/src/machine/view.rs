@@ -247,6 +247,7 @@ impl Machine {
             delayed_locks: self.locks.delayed,
             leases: self.locks.leases_len(),
             waiters: self.locks.waits_len(),
+            checkpoints: self.checkpoints.rows.len(),
             stored_bytes: self.usage.bytes,
         }
     }

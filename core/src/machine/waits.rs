@@ -197,7 +197,7 @@ impl Machine {
         }
 
         // A retry must not open the session again once its end has been forgotten.
-        let gone = is_unused_opening.then_some(Refusal::SessionGone { session, cause });
+        let gone = is_unused_opening.then_some(Refusal::session_gone(session, cause));
         if let Some(refusal) = refusal.clone().or(gone) {
             let outcome = Outcome::Refused(refusal);
             for call in calls {

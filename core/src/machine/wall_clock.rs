@@ -45,10 +45,36 @@ impl Machine {
             self.fence_counter = FenceCounter::at(fence.max(fence_floor(clock.earliest_ms)));
         }
 
-        match &mut self.downtime {
-            Some(downtime) => downtime.record(term, self.clock, clock, fence),
-            None => self.downtime = Some(Downtime::new(term, self.clock, clock)),
-        }
+        let first = || Downtime::new(term, self.clock, clock);
+        let downtime = self.downtime.get_or_insert_with(first);
+        downtime.record(term, self.clock, clock, fence);
+        downtime.earliest_ms = (self.level >= level::WHOLE_READING).then_some(clock.earliest_ms);
+    }
+
+    /// Returns the last reading of the majority's clocks, if there was one.
+    #[must_use]
+    pub fn last_majority_clock(&self) -> Option<MajorityClock> {
+        let downtime = self.downtime.as_ref()?;
+        let latest_ms = downtime.latest_ms;
+        let earliest_ms = downtime.earliest_ms.unwrap_or(self.stamp.wall_ms);
+        Some(MajorityClock {
+            earliest_ms: earliest_ms.min(latest_ms),
+            latest_ms,
+        })
+    }
+
+    /// Returns the Unix time in milliseconds at which a new cluster would start with this state's
+    /// highest fencing token or revision. See [`Self::skip_numbers`].
+    #[must_use]
+    pub fn numbers_wall_ms(&self) -> u64 {
+        let highest = self.fence_counter.last().max(self.revision);
+        (limits::NUMBERS_SINCE_S + highest / limits::NUMBERS_PER_SECOND) * 1_000
+    }
+
+    /// Whether the revision has advanced since [`Self::skip_numbers`] was called with `wall_ms`.
+    #[must_use]
+    pub fn has_advanced_since(&self, wall_ms: u64) -> bool {
+        self.revision > fence_floor(wall_ms / 1_000 * 1_000)
     }
 
     /// Returns the total downtime that periods have counted.

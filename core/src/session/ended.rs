@@ -1,14 +1,15 @@
 //! Records why sessions ended, so that a client that uses an ended session can be told the reason.
 //!
 //! At most [`ENDED_SESSIONS_MAX`] sessions are retained. Older sessions are treated as if they had
-//! never existed. Clients close a session for each lock, so sessions that were *lost* are kept
-//! apart, and those that were closed can displace only half of them.
+//! never existed. Clients close a session for each lock, so the *rare* records, of sessions that
+//! ended in any other way, are kept apart. Ordinary closes can displace only half of them.
 
 use alloc::collections::BTreeMap;
 use core::ops::{Bound, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
 
+use crate::fence::Fence;
 use crate::level;
 use crate::limits::ENDED_SESSIONS_MAX;
 use crate::name::SessionId;
@@ -17,10 +18,10 @@ use crate::paged::PagedMap;
 
 /// The maximum number of rows in one page.
 const PAGE_ROWS: usize = 128;
-/// The bit that is set in the key of a lost session.
-const LOST: u64 = 1 << 63;
-/// Ended sessions by sequence number: first the closed ones, then the lost ones. Snapshots share
-/// these rows.
+/// The bit that is set in the key of a rare record.
+const RARE: u64 = 1 << 63;
+/// Ended sessions by sequence number: first the ordinary records, then the rare ones. Snapshots
+/// share these rows.
 pub(crate) type Rows = PagedMap<u64, EndedSession, PAGE_ROWS>;
 
 /// A session that has ended.
@@ -30,6 +31,19 @@ pub(crate) struct EndedSession {
     pub(crate) session: SessionId,
     /// The reason that the session ended.
     pub(crate) cause: SessionEndCause,
+    /// See [`super::Session::broken`].
+    pub(crate) broken: Option<Fence>,
+}
+
+impl EndedSession {
+    fn is_rare(&self, level: u8) -> bool {
+        match self.cause {
+            SessionEndCause::Closed => self.broken.is_some(),
+            // The record bars the late request of a cancelled call.
+            SessionEndCause::NeverExisted => level >= level::BROKEN_LEASE,
+            _ => level >= level::OPENING_ACQUIRE,
+        }
+    }
 }
 
 /// The most recently ended sessions, with an index by session ID.
@@ -40,8 +54,8 @@ pub(crate) struct EndedSessions {
     by_session: BTreeMap<SessionId, u64>,
     /// The sequence number for the next session that ends.
     next: u64,
-    /// The number of keys with the bit [`LOST`].
-    lost: usize,
+    /// The number of keys with the bit [`RARE`].
+    rare: usize,
 }
 
 impl EndedSessions {
@@ -53,48 +67,43 @@ impl EndedSessions {
             if ended.by_session.insert(row.session, *number).is_some() {
                 return None;
             }
-            ended.next = ended.next.max((number & !LOST) + 1);
-            ended.lost += usize::from(*number >= LOST);
+            ended.next = ended.next.max((number & !RARE) + 1);
+            ended.rare += usize::from(*number >= RARE);
         }
         ended.rows = rows;
-        (ended.rows.len() <= ENDED_SESSIONS_MAX && ended.next < LOST / 2).then_some(ended)
+        (ended.rows.len() <= ENDED_SESSIONS_MAX && ended.next < RARE / 2).then_some(ended)
     }
 
-    pub(crate) fn cause(&self, session: SessionId) -> Option<SessionEndCause> {
-        let row = self.rows.get(self.by_session.get(&session)?)?;
-        Some(row.cause)
+    pub(crate) fn get(&self, session: SessionId) -> Option<&EndedSession> {
+        self.rows.get(self.by_session.get(&session)?)
     }
 
     /// Returns the most recently ended session with an ID in this range.
     pub(crate) fn last_in(&self, ids: RangeInclusive<SessionId>) -> Option<SessionId> {
         self.by_session
             .range(ids)
-            .max_by_key(|(_, number)| **number & !LOST)
+            .max_by_key(|(_, number)| **number & !RARE)
             .map(|(id, _)| *id)
     }
 
     /// Records an ended session. If the limit is exceeded, evicts the oldest record of the larger
     /// group.
-    pub(crate) fn push(&mut self, session: SessionId, cause: SessionEndCause, level: u8) {
-        let is_lost = !matches!(
-            cause,
-            SessionEndCause::Closed | SessionEndCause::NeverExisted
-        );
+    pub(crate) fn push(&mut self, ended: EndedSession, level: u8) {
         let mut key = self.next;
-        if is_lost && level >= level::OPENING_ACQUIRE {
-            key |= LOST;
-            self.lost += 1;
+        if ended.is_rare(level) {
+            key |= RARE;
+            self.rare += 1;
         }
-        let is_duplicate = self.by_session.insert(session, key).is_some();
+        let is_duplicate = self.by_session.insert(ended.session, key).is_some();
         assert!(!is_duplicate, "a session ends once");
-        self.rows.insert(key, EndedSession { session, cause });
+        self.rows.insert(key, ended);
         self.next += 1;
 
         if self.rows.len() > ENDED_SESSIONS_MAX {
             let mut group = 0;
-            if self.lost > ENDED_SESSIONS_MAX / 2 {
-                group = LOST;
-                self.lost -= 1;
+            if self.rare > ENDED_SESSIONS_MAX / 2 {
+                group = RARE;
+                self.rare -= 1;
             }
             let oldest = self.rows.from(Bound::Included(&group)).next();
             let oldest = *oldest.expect("the larger group has rows").0;

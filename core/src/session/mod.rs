@@ -1,5 +1,5 @@
 //! The session table. It contains the live sessions, and ended sessions that still have leases or
-//! waiters. For other ended sessions, only the cause is retained.
+//! waiters. For other ended sessions, only a short record is retained.
 //!
 //! This table stores only the number of leases and waiters of each session. The leases and waiters
 //! themselves are in the lock table.
@@ -14,13 +14,14 @@ use core::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use crate::dedup::Record;
+use crate::fence::Fence;
 use crate::limits::LOCK_DELAY_MS_MAX;
 use crate::name::{LockName, Owner, Reason, RequestId, SessionId, TokenId};
 use crate::outcome::{Outcome, SessionEndCause};
 use crate::paged::PagedMap;
 use crate::time::{ClusterTime, Deadline, Ttl};
 use crate::usage::Usage;
-pub(crate) use ended::{EndedSessions, Rows as EndedRows};
+pub(crate) use ended::{EndedSession, EndedSessions, Rows as EndedRows};
 
 /// The maximum number of rows in one page of the session table.
 const PAGE_ROWS: usize = 64;
@@ -81,6 +82,9 @@ pub(crate) struct Session {
     pub(crate) is_reclaimable: bool,
     /// The revision in which a reclaimable session was opened. See [`crate::Acquire::arrived`].
     pub(crate) opened: Option<NonZeroU64>,
+    /// The lowest fencing token among the session's leases that an operator has broken. A holder
+    /// cannot foresee a break, so the reply to its close reports this.
+    pub(crate) broken: Option<Fence>,
     /// The number of leases that the session holds. Derived from the lock table.
     #[serde(skip)]
     pub(crate) leases: u32,
@@ -128,6 +132,7 @@ impl Session {
             opened_by: None,
             is_reclaimable: false,
             opened: None,
+            broken: None,
             leases: 0,
             waits: 0,
         }
@@ -186,6 +191,14 @@ impl Session {
     /// Returns whether this is a single-lease session that holds `lock`.
     pub(crate) fn was_opened_for_lease(&self, lock: &LockName) -> bool {
         matches!(&self.state, State::Holding(name) | State::Key(name) if name == lock)
+    }
+
+    /// Returns the lock of a single-lease session.
+    pub(crate) const fn only_lock(&self) -> Option<&LockName> {
+        match &self.state {
+            State::Waiting(lock) | State::Holding(lock) | State::Key(lock) => Some(lock),
+            State::Open | State::Ended { .. } => None,
+        }
     }
 
     /// Returns whether the session holds `lock` as a Redis key.
@@ -278,14 +291,14 @@ impl Table {
     /// Returns the reason that a session is not alive.
     pub(crate) fn cause(&self, id: SessionId) -> SessionEndCause {
         self.ended
-            .cause(id)
-            .unwrap_or(SessionEndCause::NeverExisted)
+            .get(id)
+            .map_or(SessionEndCause::NeverExisted, |ended| ended.cause)
     }
 
     /// Returns whether the ID belongs to a live session, or to an ended session that is still on
     /// record.
     pub(crate) fn is_id_used(&self, id: SessionId) -> bool {
-        self.rows.get(&id).is_some() || self.ended.cause(id).is_some()
+        self.rows.get(&id).is_some() || self.ended.get(id).is_some()
     }
 
     /// Returns whether a session with the same [`SessionId::short`] has a row.

@@ -349,7 +349,7 @@ fn audit_finds_inconsistent_checkpoints() {
             changed(|it| it.fence = Fence::claimed(1)),
         ),
         (
-            "I16: a deletion has outlived its lease",
+            "I16: a deletion or a tag has outlived its lease",
             Box::new(|m| {
                 m.checkpoints.deletions.insert(Fence::claimed(9), 1);
             }),

@@ -293,3 +293,40 @@ fn closed_sessions_do_not_displace_the_cause_of_a_loss() {
     );
     assert_eq!(cause(3 * most - most / 2), SessionEndCause::Closed);
 }
+
+#[test]
+fn closed_sessions_displace_neither_a_cancellation_nor_a_break() {
+    let mut machine = Machine::new();
+    let mut apply = |ops: &[Op]| {
+        let entry = Entry {
+            level: level::CURRENT,
+            ..entry(0, ops.to_vec())
+        };
+        machine.apply(1, &entry).replies.pop().unwrap().outcome
+    };
+    let close = |number| Op::Close(Close::done(session(number)));
+    let break_lock = Op::Break(Break {
+        lock: lock("db"),
+        reason: Reason::parse("stuck").unwrap(),
+        fence: None,
+    });
+    apply(&[
+        open(session(1), 500),
+        acquire(session(1), "db", 0),
+        break_lock,
+        close(1),
+        close(2),
+    ]);
+    for number in 3..3 + 2 * limits::ENDED_SESSIONS_MAX as u128 {
+        apply(&[open(session(number), 500), close(number)]);
+    }
+
+    let broken = Refusal::SessionGone {
+        session: session(1),
+        cause: SessionEndCause::Closed,
+        broken: Some(Fence::claimed(1)),
+    };
+    assert_eq!(apply(&[close(1)]), Outcome::Refused(broken));
+    let late = apply(&[open(session(2), 500)]);
+    assert_eq!(late, Outcome::Refused(Refusal::RequestIdReused));
+}

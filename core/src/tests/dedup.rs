@@ -66,10 +66,7 @@ fn delayed_duplicate_of_an_acquire_does_not_take_the_lock_again() {
         ..job
     };
     let late = attempt(&mut machine, 9, 2, &duplicate);
-    let gone = Refusal::SessionGone {
-        session: session(1),
-        cause: SessionEndCause::Closed,
-    };
+    let gone = Refusal::session_gone(session(1), SessionEndCause::Closed);
     assert_eq!(late.outcome, Outcome::Refused(gone));
     assert_eq!(machine.lock(&lock("job")), None);
     assert_eq!(machine.counts().sessions, 0);
@@ -88,10 +85,7 @@ fn duplicate_of_a_wait_that_an_operator_ended_does_not_wait_again() {
     });
     machine.apply(1, &entry(1, [end]));
     let late = attempt(&mut machine, 2, 2, &waits);
-    let gone = Refusal::SessionGone {
-        session: session(2),
-        cause: SessionEndCause::EndedByOperator,
-    };
+    let gone = Refusal::session_gone(session(2), SessionEndCause::EndedByOperator);
     assert_eq!(late.outcome, Outcome::Refused(gone));
     assert_eq!(machine.counts().waiters, 0);
 }

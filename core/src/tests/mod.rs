@@ -103,6 +103,7 @@ fn save(machine: &Machine, name: &str, text: Option<&str>) -> SaveCheckpoint {
             text: text.map(|text| CheckpointText::parse(text).unwrap()),
         },
         lock,
+        tag: None,
     }
 }
 

@@ -129,6 +129,10 @@ pub(super) struct Naive {
     /// The term, the cluster time and the clocks of the last entry that had clocks.
     reading: Option<(u64, ClusterTime, MajorityClock)>,
     ended: Vec<(SessionId, SessionEndCause)>,
+    /// Every lease that an operator has broken while its session was alive.
+    broken: Vec<(SessionId, Fence)>,
+    /// Every tag with which a lease has written, and the fencing token of that lease.
+    tags: Vec<(u64, u64)>,
     /// The newest outcomes.
     done: Vec<Done>,
     /// Older outcomes, of calls that opened a session that is still live.
@@ -162,6 +166,8 @@ impl Naive {
             writes: vec![],
             reading: None,
             ended: vec![],
+            broken: vec![],
+            tags: vec![],
             done: vec![],
             kept: vec![],
             forgotten: 0,
@@ -374,6 +380,11 @@ impl Naive {
     fn cause(&self, id: SessionId) -> SessionEndCause {
         let ended = self.ended.iter().find(|(ended, _)| *ended == id);
         ended.map_or(SessionEndCause::NeverExisted, |(_, cause)| *cause)
+    }
+
+    fn lowest_broken(&self, id: SessionId) -> Option<Fence> {
+        let own = self.broken.iter().filter(|(session, _)| *session == id);
+        own.map(|(_, fence)| *fence).min()
     }
 
     fn uses(&self, id: SessionId) -> usize {

@@ -22,7 +22,7 @@ pub(super) async fn run(mut client: Client) {
     let mut round = 0;
     while client.is_running() {
         round += 1;
-        let key = format!("reclaim-{}-{round:08}", client.number);
+        let key = format!("reclaim-{:016x}{round:016x}", client.number);
         let body = json!({
             "owner": owner,
             "reclaim": !client.percent_chance(ORDINARY_PERCENT),

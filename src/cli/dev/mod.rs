@@ -16,8 +16,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use lockring_client::text;
 use lockring_client::wire::InitCluster;
+use lockring_client::{Client, Error, text};
 use rustix::io::Errno;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -183,9 +183,10 @@ impl Dev {
     }
 
     async fn supervise(&self, layout: &Layout, shutdown: impl Future) -> anyhow::Result<()> {
+        let client = Self::client(layout)?;
         let mut nodes = Nodes::start(layout)?;
         let running = async {
-            self.wait_ready(&mut nodes, layout).await?;
+            Self::wait_ready(&client, &mut nodes, layout).await?;
             self.print_ready(&nodes, layout)?;
             self.handle_exits(&mut nodes, layout).await
         };
@@ -194,10 +195,14 @@ impl Dev {
             _ = shutdown => Ok(()),
         };
         nodes.stop().await;
+        if self.ephemeral {
+            // No client could ever report these sessions as dead, and so none would delete them.
+            client.delete_liveness_files();
+        }
         result
     }
 
-    async fn wait_ready(&self, nodes: &mut Nodes, layout: &Layout) -> anyhow::Result<()> {
+    fn client(layout: &Layout) -> Result<Client, Error> {
         let endpoints = Endpoints {
             urls: layout
                 .members
@@ -209,8 +214,10 @@ impl Dev {
             token_file: text::variable("LOCKRING_TOKEN_FILE").map(PathBuf::from),
             ..Endpoints::default()
         };
-        let client = endpoints.client_with_timeouts(INIT_TIMEOUT, INIT_TIMEOUT)?;
+        endpoints.client_with_timeouts(INIT_TIMEOUT, INIT_TIMEOUT)
+    }
 
+    async fn wait_ready(client: &Client, nodes: &mut Nodes, layout: &Layout) -> anyhow::Result<()> {
         let init = InitCluster {
             single: true,
             new_nodes: true,
@@ -225,6 +232,8 @@ impl Dev {
             false
         };
         wait_for_startup(nodes, layout, are_ready).await?;
+        // Any response tells the client the cluster's ID, which names its liveness files.
+        let _ = client.admin().cluster().await;
 
         if layout.caches.is_empty() {
             return Ok(());

@@ -3,11 +3,15 @@
 //! The channel is a Unix socket pair that preserves message boundaries (`SOCK_SEQPACKET`). When
 //! either process dies, for whatever reason, the other process sees the channel close.
 
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::{io, iter};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use lockring_client::SessionId;
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recv, recvmsg, send, sendmsg,
@@ -34,12 +38,14 @@ pub(super) struct Start {
     pub(super) endpoints: Endpoints,
 }
 
-/// The file descriptors that the command inherits.
+/// The file descriptors with which the command is started.
 ///
 /// They are passed with the first message (`SCM_RIGHTS`). The supervisor cannot simply inherit the
 /// standard input of `exec`, because its own standard input is the channel.
 #[derive(Debug)]
 pub(super) struct InheritedFds<F = OwnedFd> {
+    /// See [`write_command`].
+    pub(super) command: F,
     /// Standard input.
     pub(super) input: F,
     /// See [`lockring_client::LockGuard::liveness_file`].
@@ -107,9 +113,29 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     postcard::from_bytes(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
+/// Writes the command and its arguments to a file in memory, which can be larger than a message.
+///
+/// They must not be arguments of the supervisor. `pkill -9 -f JOB` would otherwise kill the
+/// supervisor too, and the job's child processes would outlive the lease.
+pub(super) fn write_command(command: &[OsString]) -> io::Result<File> {
+    let words: Vec<_> = command.iter().map(|word| word.as_bytes()).collect();
+    let mut file = File::from(memfd_create(c"command", MemfdFlags::CLOEXEC)?);
+    file.write_all(&encode(&words))?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// The inverse of [`write_command`].
+pub(super) fn read_command(file: OwnedFd) -> io::Result<Vec<OsString>> {
+    let mut bytes = Vec::new();
+    File::from(file).read_to_end(&mut bytes)?;
+    let words: Vec<Vec<u8>> = decode(&bytes)?;
+    Ok(words.into_iter().map(OsString::from_vec).collect())
+}
+
 /// Waits for the first message. Returns `None` if the channel is closed.
 pub(super) fn receive_first(end: BorrowedFd<'_>) -> io::Result<Option<(Start, InheritedFds)>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut bytes = vec![0; START_BYTES_MAX];
     let into = &mut [io::IoSliceMut::new(&mut bytes)];
@@ -117,6 +143,7 @@ pub(super) fn receive_first(end: BorrowedFd<'_>) -> io::Result<Option<(Start, In
 
     let inherited = ancillary.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut files) => Some(InheritedFds {
+            command: files.next()?,
             input: files.next()?,
             liveness_file: files.next(),
         }),
@@ -154,13 +181,14 @@ impl Channel {
         if bytes.len() > START_BYTES_MAX {
             return Err(io::Error::other("the connection options are too long"));
         }
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        let files: Vec<_> = iter::once(inherited.input)
+        let files: Vec<_> = [inherited.command, inherited.input]
+            .into_iter()
             .chain(inherited.liveness_file)
             .collect();
         let fits = ancillary.push(SendAncillaryMessage::ScmRights(&files));
-        assert!(fits, "the space is for two file descriptors");
+        assert!(fits, "the space is for three file descriptors");
 
         sendmsg(
             &self.0,
@@ -211,6 +239,11 @@ mod tests {
         let (ours, theirs) = pair().unwrap();
         let ours = Channel::new(ours).unwrap();
         let input = tempfile::tempfile().unwrap();
+        let words = [
+            OsString::from_vec(vec![0xff; 4 * START_BYTES_MAX]),
+            "".into(),
+        ];
+        let command = write_command(&words).unwrap();
         let mut start = Start {
             deadline: 7,
             margins: Margins::of(Duration::from_secs(10)),
@@ -218,11 +251,13 @@ mod tests {
             endpoints: Endpoints::default(),
         };
         let inherited = InheritedFds {
+            command: command.as_fd(),
             input: input.as_fd(),
             liveness_file: None,
         };
         ours.send_first(&start, &inherited).unwrap();
-        let (received, _) = receive_first(theirs.as_fd()).unwrap().unwrap();
+        let (received, files) = receive_first(theirs.as_fd()).unwrap().unwrap();
+        assert_eq!(read_command(files.command).unwrap(), words);
         assert_eq!((received.deadline, received.session), (7, start.session));
         start.endpoints.urls = vec!["u".repeat(START_BYTES_MAX)];
         assert!(ours.send_first(&start, &inherited).is_err());

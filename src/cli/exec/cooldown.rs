@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use lockring_client::{Client, LockGuard, wire};
+use lockring_client::wire::ErrorCode;
+use lockring_client::{Client, Error, LockGuard, release_result, wire};
 use lockring_core::limits::{LOCK_DELAY_MS_MAX, ONCE_PER_MS_MAX};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -51,9 +52,9 @@ pub(super) async fn release(
     guard: LockGuard,
     age: LeaseAge,
     cooldown: Duration,
-    mut result: RunResult,
+    result: RunResult,
 ) -> RunResult {
-    let run = EndedRun::new(client, &guard, result);
+    let run = EndedRun::new(&guard, result);
     let release = async {
         let period = age.now().await + cooldown;
 
@@ -67,22 +68,36 @@ pub(super) async fn release(
         };
         client.release_lock(guard.name(), &request).await
     };
-    let is_released = match result {
-        RunResult::LeaseLost => matches!(timeout(CLOSE_TIMEOUT, release).await, Ok(Ok(_))),
-        _ => match release.await {
-            Ok(_) => true,
-            Err(error) => {
-                result = run.report_failed_release(&error).await;
-                false
-            }
-        },
-    };
-
-    if is_released {
-        // This only closes the session, and reports that the lease has ended.
-        let _ = guard.release().await;
-    } else {
-        abandon(client, guard, RunResult::LeaseLost).await;
+    if matches!(result, RunResult::LeaseLost) {
+        // If this fails, the lock delay applies.
+        let _ = timeout(CLOSE_TIMEOUT, release).await;
+        abandon(client, guard, result).await;
+        return result;
     }
-    result
+
+    let mut error = match release.await {
+        Ok(_) => {
+            // This only closes the session.
+            let _ = guard.release().await;
+            return result;
+        }
+        Err(error) => error,
+    };
+    let has_ended = matches!(
+        error.code(),
+        Some(ErrorCode::FenceStale | ErrorCode::SessionGone)
+    );
+    // A lease that is still valid has not run out, so somebody else has ended it.
+    let was_taken = has_ended && guard.is_valid();
+    if has_ended {
+        let closed = client.close_session(guard.session()).await;
+        if let Err(lost @ Error::Lost(_)) = release_result(closed, &[guard.fence()]) {
+            error = lost;
+        }
+    }
+    abandon(client, guard, RunResult::LeaseLost).await;
+    match run.after_release(Err(error)) {
+        RunResult::Exited(0) if was_taken => RunResult::LeaseLost,
+        result => result,
+    }
 }

@@ -9,9 +9,9 @@
 //! before the lease expires.
 //!
 //! `exec` computes a local deadline for the lease from the time at which the last successful
-//! renewal was *sent*, on a clock that keeps running while the host is suspended. It subtracts 1%
-//! of the TTL to allow for clock drift. Cluster time never runs faster than real time, so the lease
-//! expires in the cluster only after the local deadline.
+//! renewal was *sent*, on a clock that keeps running while the host is suspended, and that NTP does
+//! not slew. It subtracts 1% of the TTL to allow for clock drift. Cluster time never runs faster
+//! than real time, so the lease expires in the cluster only after the local deadline.
 //!
 //! # Processes
 //!
@@ -426,18 +426,11 @@ impl Exec {
             abandon(&client, guard, result).await;
             return Ok(result);
         }
-        let run = EndedRun::new(&client, &guard, result);
-        let is_confirmed = match (result, self.once_per) {
-            (RunResult::Exited(0), Some(period)) => {
-                guard.complete(with_tolerance(period)).await.map(|()| true)
-            }
-            _ => guard.release_with_session().await,
-        };
-        Ok(match is_confirmed {
-            Ok(true) => result,
-            Ok(false) => run.check_unconfirmed_release().await,
-            Err(error) => run.report_failed_release(&error).await,
-        })
+        let run = EndedRun::new(&guard, result);
+        Ok(run.after_release(match (result, self.once_per) {
+            (RunResult::Exited(0), Some(period)) => guard.complete(with_tolerance(period)).await,
+            _ => guard.release().await,
+        }))
     }
 
     /// Rejects a period that the cluster would reject only after the command has run.
@@ -523,6 +516,7 @@ impl Exec {
             .mode(self.mode.mode())
             .ttl(self.ttl)
             .lock_delay(self.lock_delay.max(for_cooldown.unwrap_or_default()))
+            .without_slew_allowance()
             .follow_events();
         if let Some(owner) = &self.owner {
             request = request.owner(owner);

@@ -32,6 +32,7 @@ impl SupervisedCommand {
         guard: &LockGuard,
         endpoints: &Endpoints,
     ) -> anyhow::Result<Self> {
+        let command = channel::write_command(command)?;
         let (ours, theirs) = channel::pair()?;
         let channel = Channel::new(ours)?;
 
@@ -51,8 +52,6 @@ impl SupervisedCommand {
         program.envs([endpoints.to_variable()?]);
         let supervisor = tokio::process::Command::from(program)
             .arg(SUPERVISOR_COMMAND)
-            .arg("--")
-            .args(command)
             .env("LOCKRING_LOCK", guard.name())
             .env("LOCKRING_FENCE", guard.fence().to_string())
             .env("LOCKRING_SESSION", guard.session().to_string())
@@ -74,6 +73,7 @@ impl SupervisedCommand {
         // Sending this message starts the command, so nothing after it may fail. On an error, the
         // caller would release the lock while the command is running.
         let inherited = InheritedFds {
+            command: command.as_fd(),
             input: input.as_fd(),
             liveness_file: guard.liveness_file(),
         };

@@ -21,7 +21,6 @@
 //! send the signal to `exec`.
 
 use std::collections::HashSet;
-use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::process::CommandExt;
@@ -61,11 +60,7 @@ const DUPLICATE_WINDOW: Duration = Duration::from_millis(250);
 
 /// Run a command and kill it before its lease ends (internal)
 #[derive(Debug, Args)]
-pub(in crate::cli) struct ExecSupervisor {
-    /// Command and arguments
-    #[arg(last = true, required = true)]
-    command: Vec<OsString>,
-}
+pub(in crate::cli) struct ExecSupervisor {}
 
 impl ExecSupervisor {
     pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
@@ -93,7 +88,7 @@ impl ExecSupervisor {
         };
 
         let channel = Channel::new(socket)?;
-        let command = start_command(&self.command, inherited)?;
+        let command = start_command(inherited)?;
         channel.send(&FromSupervisor::Started(command.as_raw_pid()));
         let mut supervisor = Supervisor {
             channel,
@@ -395,7 +390,7 @@ impl Supervisor {
     }
 }
 
-fn start_command(command: &[OsString], inherited: InheritedFds) -> anyhow::Result<Pid> {
+fn start_command(inherited: InheritedFds) -> anyhow::Result<Pid> {
     if let Some(liveness_file) = inherited.liveness_file {
         // Clear close-on-exec and leak the descriptor, so that both the supervisor and the command
         // keep the file open until they exit.
@@ -406,7 +401,7 @@ fn start_command(command: &[OsString], inherited: InheritedFds) -> anyhow::Resul
         .arg("exec-child")
         .arg(std::process::id().to_string())
         .arg("--")
-        .args(command)
+        .args(channel::read_command(inherited.command)?)
         .stdin(Stdio::from(inherited.input))
         .process_group(0)
         .spawn()?;

@@ -74,6 +74,53 @@ fn operations() -> [Vec<Op>; level::CURRENT as usize + 1] {
         [acquisitions(), changes(), rings(), keys(), ends()].concat(),
         level_1(),
         level_2(),
+        level_3(),
+    ]
+}
+
+fn level_3() -> Vec<Op> {
+    let acquire = |by, name| {
+        Op::Acquire(Acquire {
+            by,
+            lock: lock(name),
+            mode: Mode::Exclusive,
+            wait_ms: 0,
+            max_hold_ms: None,
+            value: String::new(),
+            reclaim: false,
+            arrived: None,
+            any: None,
+        })
+    };
+    let save = Op::SaveCheckpoint(SaveCheckpoint {
+        session: session(1),
+        lock: lock("a"),
+        fence: Fence::claimed(1),
+        write: CheckpointWrite {
+            version: 0,
+            text: None,
+        },
+        tag: Some(7),
+    });
+    let break_lock = Op::Break(Break {
+        lock: lock("b"),
+        reason: Reason::parse("stuck").unwrap(),
+        fence: None,
+    });
+    let close = Op::Close(Close::done(session(2)));
+
+    vec![
+        acquire(Acquirer::OneLease(new_session(1)), "a"),
+        acquire(Acquirer::Session(session(1)), "b"),
+        save.clone(),
+        save,
+        acquire(Acquirer::Opening(new_session(2)), "b"),
+        break_lock.clone(),
+        close.clone(),
+        close,
+        // This session stays in the sample of the state machine.
+        acquire(Acquirer::Opening(new_session(3)), "b"),
+        break_lock,
     ]
 }
 
@@ -156,6 +203,7 @@ fn lists_and_checkpoints() -> Vec<Op> {
             lock: lock("b"),
             fence,
             write: write.clone(),
+            tag: None,
         }),
         Op::Release(Release {
             session,

@@ -126,6 +126,7 @@ mod tests {
         "OpenSession.no_expiry",
         "RenewSessions.brief",
         "SaveCheckpoint.delete",
+        "SaveCheckpoint.tag",
         "SaveCheckpoint.version",
         "TransferLeader.to",
     ];

@@ -25,7 +25,7 @@ async fn each_request_of_a_batch_has_its_own_response() {
     let (holder, fence) = node.hold("held").await;
     let acquire = |lock: &str| {
         let path = format!("/v1/locks/{lock}/acquire");
-        let key = format!("{lock:-<16}");
+        let key = super::raw::with_uuid(lock);
         json!({ "path": path, "idempotency_key": key, "body": { "session": session } })
     };
     let wrong_fence = json!({ "session": holder, "fence": fence + 100 });
@@ -63,7 +63,7 @@ async fn wait_of_a_batch_is_continued_by_a_single_request() {
     let node = Node::alone().await;
     let (holder, fence) = node.hold("l").await;
     let path = "/v1/locks/l/acquire";
-    let key = format!("{:-<16}", "k");
+    let key = super::raw::with_uuid("k");
     let request = json!({ "path": path, "idempotency_key": key, "body": { "wait_ms": 20_000 } });
     let without_key = json!({ "path": path, "body": { "wait_ms": 20_000 } });
     let responses = send(&node, json!([request, without_key])).await;
@@ -181,7 +181,7 @@ async fn invalid_batches_are_rejected() {
 async fn invalid_key_fails_only_its_own_entry() {
     let node = Node::alone().await;
     let requests = ["a\tb", "a\nb", "é", ""].map(|infix| {
-        let key = format!("qwertzuiopasdfgh{infix}jkl");
+        let key = super::raw::with_uuid(&format!("a{infix}b"));
         json!({ "path": "/v1/locks/a/acquire", "idempotency_key": key })
     });
     let body = json!({ "requests": requests }).to_string();

@@ -424,7 +424,7 @@ async fn guessable_key_cannot_open_a_session() {
     let node = Node::alone().await;
     let session = node.session("").await;
     let in_session = serde_json::json!({"session": session});
-    for (nth, key) in ["1", "deploy-2027-01-05"].into_iter().enumerate() {
+    for (nth, key) in ["1", "charge-invoice-4711"].into_iter().enumerate() {
         let acquire = format!("/v1/locks/{nth}/acquire");
         for (path, body, status) in [
             ("/v1/sessions", serde_json::json!({}), 422),
@@ -438,7 +438,12 @@ async fn guessable_key_cannot_open_a_session() {
         }
     }
     let dated = node
-        .keyed("POST", "/v1/sessions", "deploy-2027-01-05", "{}")
+        .keyed(
+            "POST",
+            "/v1/sessions",
+            "deploy-billing-to-production-on-2027-01-05",
+            "{}",
+        )
         .await;
     assert_eq!(dated.problem(422, "invalid")["field"], "Idempotency-Key");
     node.stop().await;

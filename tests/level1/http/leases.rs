@@ -276,8 +276,6 @@ async fn session_for_one_lease_is_promised_no_more_time_than_that_lease() {
         revoked.success(200);
 
         let sessions = json!({"sessions": [id]}).to_string();
-        let further = json!({"session": id, "mode": "shared"});
-        let several = json!({"session": id, "locks": [{"lock": "b", "mode": "shared"}]});
         for (response, part) in [
             (take().await, ""),
             (node.post(&format!("{session}/renew"), "").await, ""),
@@ -287,8 +285,6 @@ async fn session_for_one_lease_is_promised_no_more_time_than_that_lease() {
             ),
             (node.get(&session).await, ""),
             (node.get(&path).await, "/holders/0"),
-            (acquire(&node, "a", &further).await, ""),
-            (acquire_all(&node, &several).await, ""),
         ] {
             assert_promises_at_most(300_000, response.success(200).pointer(part).unwrap());
         }
@@ -316,6 +312,38 @@ async fn grant_in_a_lasting_session_promises_no_more_time_than_its_lease() {
         let retried = node.keyed("POST", path, path, body).await;
         assert_promises_at_most(300_000, &retried.success(200));
         assert_promises_at_most(300_000, &node.post(path, body).await.success(200));
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn session_of_a_plain_acquire_gets_no_second_lock() {
+    let node = Node::alone().await;
+    let first = node
+        .post("/v1/locks/a/acquire", r#"{"no_expiry":true}"#)
+        .await;
+    let session = &first.success(200)["session"];
+    for (path, body) in [
+        ("/v1/locks/b/acquire", json!({ "session": session })),
+        (
+            "/v1/acquire-any",
+            json!({ "session": session, "locks": ["b", "c"] }),
+        ),
+        (
+            "/v1/acquire",
+            json!({ "session": session, "locks": [{ "lock": "b" }] }),
+        ),
+    ] {
+        let refused = node
+            .post(path, &body.to_string())
+            .await
+            .problem(422, "invalid");
+        assert!(
+            refused["detail"]
+                .as_str()
+                .unwrap()
+                .contains("POST /v1/sessions")
+        );
     }
     node.stop().await;
 }

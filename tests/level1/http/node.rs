@@ -16,7 +16,7 @@ use lockring::storage::disk::{Disk, RealDisk};
 use lockring::storage::history::{self, History};
 use lockring::storage::snapshots::Snapshots;
 use lockring::storage::wal::{self, Maintenance, Wal, WriteMode};
-use lockring_core::{NodeId, Ttl, limits};
+use lockring_core::{Machine, NodeId, Ttl, level, limits};
 use prometheus_client::collector::Collector;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -95,6 +95,7 @@ impl Node {
     pub(crate) async fn with(options: Options, poll_window: Duration) -> Self {
         let node = Self::of(1, &[1], &Memory::new(), options, poll_window).await;
         node.wait_until_leader().await;
+        node.wait_until_latest_level().await;
         node
     }
 
@@ -196,6 +197,13 @@ impl Node {
         role.wait_for(|role| role.has_applied_own_term)
             .await
             .unwrap();
+    }
+
+    /// Waits until the new cluster follows the rules of the latest feature level.
+    async fn wait_until_latest_level(&self) {
+        while self.replica.view(Machine::level) < level::CURRENT {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     }
 
     /// Stops the node. It first responds to all in-flight requests, and then closes the log.

@@ -41,7 +41,7 @@ async fn opening_needs_an_id_and_a_unique_key() {
     let body = json!({ "session": ID, "open": {} });
     for refused in [
         node.post(ACQUIRE, &body.to_string()).await,
-        acquire(&node, "deploy-2027-01-05", &body).await,
+        acquire(&node, "deploy-billing-to-production-on-2027-01-05", &body).await,
     ] {
         assert_eq!(refused.problem(422, "invalid")["field"], "Idempotency-Key");
     }

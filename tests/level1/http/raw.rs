@@ -98,11 +98,19 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Response {
     Response::parse(std::str::from_utf8(&answer).unwrap())
 }
 
+/// A request that opens a session needs a UUID in its key, but tests use short names. A key that is
+/// too long for the addition remains unchanged.
+pub(crate) fn with_uuid(key: &str) -> String {
+    match key.len() {
+        ..32 => format!("{key}-{:032}", 0),
+        _ => key.to_owned(),
+    }
+}
+
 /// A request as bytes, with `connection: close`.
 pub(crate) fn request(method: &str, path: &str, headers: &str, body: &str) -> Vec<u8> {
-    // A request that opens a session needs a long key, but tests use short names.
     let pad = |line: &str| match line.strip_prefix("idempotency-key: ").map(str::trim_end) {
-        Some(key) if !key.is_empty() => format!("idempotency-key: {key:-<16}\r\n"),
+        Some(key) if !key.is_empty() => format!("idempotency-key: {}\r\n", with_uuid(key)),
         _ => line.to_owned(),
     };
     let headers: String = headers.split_inclusive("\r\n").map(pad).collect();

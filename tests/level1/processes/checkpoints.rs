@@ -1,8 +1,10 @@
 //! Checkpoints, through the command line and the client crate.
 
 use std::process::Output;
+use std::time::Duration;
 
-use jepsen_lite::Cluster;
+use jepsen_lite::link::{Conditions, Flow, Proxy};
+use jepsen_lite::{Cluster, wait_for};
 use lockring_client::{Client, Error, Mode};
 
 use super::commands::run;
@@ -58,6 +60,41 @@ async fn job_saves_any_text_but_only_for_its_own_lock() {
     }
     let other = exec(&cluster, r#""$0" checkpoint save --lock outer 1"#);
     assert_eq!(other.status.code(), Some(2), "{other:?}");
+}
+
+#[tokio::test]
+async fn delayed_command_does_not_overwrite_the_write_of_a_later_one() {
+    let cluster = one_node().await;
+    let client = Client::new(cluster.endpoints()).unwrap();
+    let guard = client.lock("job").ttl(LONG).await.unwrap();
+    let direct = &cluster.endpoints()[0];
+    let checkpoint = |endpoint: &str, arguments: &str| {
+        tokio::process::Command::from(lockring_command())
+            .arg("checkpoint")
+            .args(arguments.split(' '))
+            .args(["--lock", "job", "--endpoints", endpoint])
+            .env("LOCKRING_SESSION", guard.session().to_string())
+            .env("LOCKRING_FENCE", guard.fence().to_string())
+            .status()
+    };
+
+    for (later, expected) in [("save new", Some("new")), ("clear", None)] {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let node = direct.replace("http://", "").parse().unwrap();
+        let link = Proxy::open(listener, node, Duration::ZERO).unwrap();
+        link.change(|link| link.upstream = Flow::Stalled);
+        let earlier = checkpoint(&link.address().to_string(), "save old");
+        let has_begun = async || (link.affected() > 0).then_some(());
+        wait_for("the earlier request", LONG, has_begun)
+            .await
+            .unwrap();
+
+        assert!(checkpoint(direct, later).await.unwrap().success());
+        link.change(|link| *link = Conditions::default());
+        assert!(earlier.await.unwrap().success());
+        let stored = client.get_checkpoint("job").await.unwrap();
+        assert_eq!(stored.as_ref().map(|it| it.text.as_str()), expected);
+    }
 }
 
 #[tokio::test]

@@ -124,6 +124,34 @@ async fn ready_line_lists_the_nodes_and_ctrl_c_stops_them() {
 }
 
 #[tokio::test]
+async fn ephemeral_cluster_deletes_its_liveness_files() {
+    let parent = tempfile::tempdir().unwrap();
+    let directory = parent.path().join("life");
+    let mut command = command(base_port(), &["--ephemeral", "--nodes", "1"]);
+    let dev = Dev::when_ready(
+        command
+            .env("LOCKRING_LIFE_DIR", &directory)
+            .spawn()
+            .unwrap(),
+    );
+    // The command kills the supervisor and `exec`, so that neither of them can delete the file.
+    let script = "exec=$(cut -d ' ' -f 4 /proc/$PPID/stat); kill -STOP $exec; kill -9 $exec $PPID";
+    lockring_command()
+        .args(["exec", "job", "--endpoints", dev.api(0).url()])
+        .args(["--", "sh", "-c", script])
+        .env("LOCKRING_LIFE_DIR", &directory)
+        .status()
+        .unwrap();
+    let of_another_cluster = directory.join("0123456789abcdef-01234567");
+    fs::write(&of_another_cluster, "").unwrap();
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 2);
+
+    assert_eq!(dev.end(Signal::TERM).await, Some(0));
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+    assert!(of_another_cluster.exists());
+}
+
+#[tokio::test]
 async fn first_requests_can_take_any_lock_and_save_a_checkpoint() {
     // Without a list, the write is the first request that needs feature level 2.
     for (path, body) in [

@@ -124,7 +124,7 @@ fn comparable(value: &Value) -> Value {
     }
 }
 
-/// Checks that the node responds as the old one did, and that a waiter can continue its request.
+/// Checks that the node responds as the old one did, and that the first waiter gets its lock.
 async fn check_busy(cluster: &Cluster, is_compared: impl Fn(&str) -> bool) {
     let responses = fs::read(fixtures("busy/responses.json")).unwrap();
     let responses: BTreeMap<String, Value> = serde_json::from_slice(&responses).unwrap();
@@ -147,17 +147,9 @@ async fn check_busy(cluster: &Cluster, is_compared: impl Fn(&str) -> bool) {
             .await;
         ended.expect(200).unwrap();
 
-        let request = json!({"owner": "waiter", "no_expiry": true, "wait_ms": 86_400_000});
-        let key = format!("{part}-request-of-the-waiter");
-        let request =
-            json!({"path": format!("{path}/acquire"), "body": request, "idempotency_key": key});
-        let batch = cluster
-            .api(1)
-            .post("/v1/batch", json!({"requests": [request]}))
-            .await;
-        let response = &batch.unwrap().body["responses"][0];
-        assert_eq!(response["status"], 200, "{response}");
-        assert!(response["body"]["fence"].as_u64() > holder);
+        let next = &caller.get(&path).await["holders"][0];
+        assert_eq!(next["owner"], "waiter", "{next}");
+        assert!(next["fence"].as_u64() > holder);
     }
 }
 

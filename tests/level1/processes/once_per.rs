@@ -1,14 +1,12 @@
 //! `lockring exec --once-per`: a job runs once per period, on whichever host starts it first.
 
+use std::fs;
 use std::net::TcpListener;
 use std::process::Output;
 use std::time::Duration;
-use std::{fs, io};
 
 use jepsen_lite::link::{Conditions, Flow, Proxy};
 use jepsen_lite::{Cluster, wait_for};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::commands::run;
 use crate::support::calls::Caller;
@@ -275,51 +273,27 @@ async fn run_fails_if_a_late_release_reveals_a_break() {
     assert_eq!(exec_with_late_release(&end).await, Some(123));
 }
 
-/// Forwards a connection, but closes it at a release or a request for events.
-async fn forward_without_releases(mut near: TcpStream, node: String) -> io::Result<()> {
-    let mut far = TcpStream::connect(node).await?;
-    let (mut from_near, mut to_near) = near.split();
-    let (mut from_far, mut to_far) = far.split();
-    let requests = async {
-        let mut buffer = [0; 4096];
-        loop {
-            let length = from_near.read(&mut buffer).await?;
-            let text = String::from_utf8_lossy(&buffer[..length]);
-            if length == 0 || text.starts_with("DELETE") || text.contains("/events") {
-                return Ok(());
-            }
-            to_far.write_all(&buffer[..length]).await?;
-        }
-    };
-    tokio::select! {
-        result = requests => result,
-        result = tokio::io::copy(&mut from_far, &mut to_near) => result.map(drop),
-    }
+#[tokio::test]
+async fn run_succeeds_if_only_a_lease_that_the_command_has_added_is_broken() {
+    let last_step = r#""$lockring" break other --reason test"#;
+    let cluster = one_node().await;
+    let script = format!(
+        r#"lockring={}; export LOCKRING_ENDPOINTS={}
+        "$lockring" acquire other --session $LOCKRING_SESSION && {last_step}"#,
+        env!("CARGO_BIN_EXE_lockring"),
+        cluster.endpoints()[0]
+    );
+    let output = exec(&cluster, &["--ttl", "10m"], &script);
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
 }
 
 #[tokio::test]
-async fn history_reveals_a_break_if_the_release_gets_no_response() {
+async fn run_keeps_its_exit_code_if_the_release_gets_no_response() {
     let cluster = one_node().await;
-    let direct = &cluster.endpoints()[0];
-    let node = direct.replace("http://", "");
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let proxy = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        while let Ok((near, _)) = listener.accept().await {
-            tokio::spawn(forward_without_releases(near, node.clone()));
-        }
-    });
-    let run = async |lock: &str, script: &str| {
-        let output = tokio::process::Command::from(lockring_command())
-            .args(["exec", lock, "--ttl", "10m", "--endpoints", &proxy])
-            .args(["--", "sh", "-ec", script])
-            .args([env!("CARGO_BIN_EXE_lockring"), direct])
-            .output();
-        output.await.unwrap().status.code()
-    };
-    let break_it = r#""$0" break broken --reason test --endpoints "$1""#;
-    let codes = tokio::join!(run("kept", "true"), run("broken", break_it));
-    assert_eq!(codes, (Some(0), Some(123)));
+    let script = format!("kill -9 {}", cluster.pid(1).unwrap());
+    let output = exec(&cluster, &["--ttl", "10m"], &script);
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot release lock job"));
 }
 
 /// Regression test: the retry reported that it was too early to run the job again, and exited with

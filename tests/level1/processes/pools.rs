@@ -70,9 +70,15 @@ async fn cooldown_is_complete_although_the_grant_arrives_late() {
 #[tokio::test]
 async fn exec_rejects_whitespace_around_a_name_of_a_list() {
     let cluster = one_node().await;
-    let output = exec(&cluster, "--any a,\tb", 0);
-    assert_eq!(output.status.code(), Some(120), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("--any-lock"));
+    for list in [
+        "--any a,\u{a0}b",
+        "--any \u{feff}a,b",
+        "--any-lock a\u{200b}",
+    ] {
+        let output = exec(&cluster, list, 0);
+        assert_eq!(output.status.code(), Some(120), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("invisible"));
+    }
 }
 
 #[tokio::test]

@@ -297,15 +297,16 @@ async fn job_whose_background_work_was_killed_fails_and_starts_no_period() {
 
 /// `pkill` matches the name of a process, or with `-f` its command line.
 #[tokio::test]
-async fn supervisor_is_not_among_the_processes_named_lockring() {
+async fn supervisor_is_not_among_the_processes_named_like_lockring_or_the_job() {
     let cluster = one_node().await;
     let exec = Exec::start(&cluster, "10m", "cd \"$0\"; : > started; exec sleep 600");
     exec.wait_for_file("started").await;
     let supervisor = exec.supervisor().await;
     for file in ["comm", "cmdline"] {
         let text = std::fs::read_to_string(format!("/proc/{supervisor}/{file}")).unwrap();
-        let name = text.split('\0').next().unwrap();
-        assert!(!name.contains("lockring"), "{name}");
+        for word in ["lockring", "job", "sleep"] {
+            assert!(!text.contains(word), "{text:?}");
+        }
     }
 }
 

@@ -95,7 +95,7 @@ async fn contend(api: &Api) -> JoinSet<()> {
             let body = json!({ "session": session, "wait_ms": 600_000 });
             // The test does not need the answer.
             let _ = api
-                .post_idempotent(&acquire, "waiting-for-the-lock", body)
+                .post_idempotent(&acquire, &crate::support::calls::fresh_key(), body)
                 .await;
         });
     }

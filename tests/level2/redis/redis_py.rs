@@ -43,7 +43,7 @@ async fn http_client_gets_the_lock_after_redis_py_has_released_it() {
         waiting.push(tokio::spawn(async move {
             let body = json!({"wait_ms": 20_000, "ttl_ms": 500});
             let answer = api
-                .post_idempotent("/v1/locks/shared/acquire", &format!("wait-{nth:016}"), body)
+                .post_idempotent("/v1/locks/shared/acquire", &format!("wait-{nth:032}"), body)
                 .await;
             answer.unwrap().body["fence"].as_u64().unwrap()
         }));

@@ -103,6 +103,10 @@ impl Holder {
                 once_per_ms: 0,
                 checkpoint: None,
             }),
+            // The lease may have a session of its own, which must refuse a second lock.
+            20..22 if let Some(lease) = self.leases.last() => {
+                acquire(Acquirer::Session(lease.session), lock(rng), mode(rng), rng)
+            }
             20..48 => acquire(Acquirer::Session(session), lock(rng), mode(rng), rng),
             48..60 => acquire_all(session, rng),
             60..62 => {

@@ -44,6 +44,7 @@ mod quiet;
 mod late;
 mod wall_clocks;
 pub mod situations;
+mod sessions;
 pub mod shared_log;
 pub mod record;
 pub mod run;

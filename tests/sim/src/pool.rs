@@ -62,6 +62,7 @@ impl Worker {
                 lock: lease.lock,
                 fence: lease.fence,
                 write: self.increment(),
+                tag: None,
             }),
             (Step::Release, _, Some(lease)) => Op::Release(Release {
                 session: lease.session,
@@ -104,7 +105,7 @@ impl Worker {
                 self.version = *version;
                 *rng.pick(&[Step::Save, Step::Release])
             }
-            (_, Outcome::Refused(Refusal::VersionStale { version })) => {
+            (_, Outcome::Refused(Refusal::VersionStale { version, .. })) => {
                 self.version = *version;
                 self.step
             }

@@ -35,6 +35,7 @@ pub fn violations(world: &World) -> Vec<String> {
     let broken = properties.filter(|property| property.verdict == Verdict::Invalid);
     broken
         .map(|property| format!("{}: {}", property.name, property.details))
+        .chain(crate::sessions::violations(world))
         .collect()
 }
 

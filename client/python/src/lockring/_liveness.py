@@ -97,7 +97,7 @@ def _first_line(file: os.stat_result) -> bytes:
 def _process_line() -> bytes:
     """Returns the line that identifies this process, or nothing if `/proc` is not available."""
     try:
-        started = int(_read_stat(Path("/proc/self"))[_START_TIME]) - _boot_time_offset()
+        started = _start_time(Path("/proc/self")) - _boot_time_offset()
         return f"process {os.getpid()} {started} {os.readlink('/proc/self/ns/pid')}\n".encode()
     except OSError:
         return b""
@@ -115,13 +115,20 @@ def _is_writer_alive(text: bytes) -> bool:
     for process in Path("/proc").glob(pid.decode() if is_in_our_namespace else "[0-9]*"):
         with suppress(OSError):
             # The offsets are rounded, so the times can differ by a tick.
-            if abs(int(_read_stat(process)[_START_TIME]) - started_here) > 1:
+            if abs(_start_time(process) - started_here) > 1:
                 continue
             status = (process / "status").read_bytes()
             is_writer = is_in_our_namespace or re.search(rb"(?m)^NSpid:\t.+\t%s$" % pid, status)
             if is_writer and any(map(_is_running, (process / "task").iterdir())):
                 return True
     return False
+
+
+def _start_time(process: Path) -> int:
+    # The kernel adds the offset in unsigned 64-bit nanoseconds, so a negative sum wraps around.
+    wrap = (1 << 64) // _NANOSECONDS_PER_TICK + 1
+    ticks = int(_read_stat(process)[_START_TIME])
+    return ticks - wrap if ticks > wrap // 2 else ticks
 
 
 def _boot_time_offset() -> int:

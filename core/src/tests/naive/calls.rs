@@ -117,10 +117,15 @@ impl Naive {
                 if self.session(id).is_none() && !matches!(command.op, Op::SaveCheckpoint(_)) =>
             {
                 let is_known = self.ended.iter().any(|(ended, _)| *ended == id);
-                if matches!(command.op, Op::Close(_)) && !is_known {
+                let is_close = matches!(command.op, Op::Close(_));
+                if is_close && !is_known {
                     self.ended.push((id, SessionEndCause::NeverExisted));
                 }
-                self.gone(id)
+                Outcome::Refused(Refusal::SessionGone {
+                    session: id,
+                    cause: self.cause(id),
+                    broken: self.lowest_broken(id).filter(|_| is_close),
+                })
             }
             _ => self.execute(&command.op),
         };
@@ -141,7 +146,7 @@ impl Naive {
 
     pub(super) fn gone(&self, session: SessionId) -> Outcome {
         let cause = self.cause(session);
-        Outcome::Refused(Refusal::SessionGone { session, cause })
+        Outcome::Refused(Refusal::session_gone(session, cause))
     }
 
     /// The reply to a retried call. If that call still waits, attaches the new caller to its wait.
@@ -288,7 +293,12 @@ impl Naive {
                 };
                 self.end(*session, cause, None);
                 let total = u32::try_from(released.len()).unwrap();
-                Outcome::Closed { released, total }
+                let broken = self.lowest_broken(*session);
+                Outcome::Closed {
+                    released,
+                    total,
+                    broken,
+                }
             }
             Op::Acquire(_) => self.acquire_one(op),
             Op::AcquireAll(AcquireAll {
@@ -323,7 +333,12 @@ impl Naive {
                 checkpoint.as_ref(),
             ),
             Op::SaveCheckpoint(op) => {
-                self.save_checkpoint(op.session, &op.lock, op.fence.number(), &op.write)
+                let fence = op.fence.number();
+                let outcome = self.save_checkpoint(op.session, &op.lock, fence, &op.write);
+                if let (Outcome::CheckpointSaved { .. }, Some(tag)) = (&outcome, op.tag) {
+                    self.tags.push((tag, fence));
+                }
+                outcome
             }
             Op::DeleteCheckpoint(op) => self.delete_checkpoint(op),
             Op::SetValue(SetValue {
@@ -429,7 +444,7 @@ impl Naive {
         match self.refusal_to_open(new) {
             refusal if is_alike || refusal == Some(Refusal::RequestIdReused) => {
                 let cause = self.cause(session);
-                Some(Refusal::SessionGone { session, cause })
+                Some(Refusal::session_gone(session, cause))
             }
             refusal => refusal,
         }

@@ -41,7 +41,11 @@ impl Naive {
                 highest_fence: self.highest_fence(lock),
             },
             Some(lease) if lease.mode != Mode::Exclusive => Refusal::NotExclusive,
-            Some(_) if write.version != version => Refusal::VersionStale { version },
+            Some(_) if write.version != version => {
+                let last = self.tags.iter().rfind(|(_, of)| *of == fence);
+                let tag = last.map(|(tag, _)| *tag);
+                Refusal::VersionStale { version, tag }
+            }
             Some(_) => {
                 self.write_checkpoint(lock, write.text.clone());
                 let version = self.revision;
@@ -54,7 +58,7 @@ impl Naive {
         let (text, version) = self.checkpoint(&op.lock, 0);
         let existed = text.is_some();
         if existed && op.version.unwrap_or(version) != version {
-            return Outcome::Refused(Refusal::VersionStale { version });
+            return Outcome::Refused(Refusal::VersionStale { version, tag: None });
         }
         if existed {
             self.write_checkpoint(&op.lock, None);

@@ -68,6 +68,9 @@ impl Naive {
             LeaseEnd::MaxHold => SessionEndCause::Expired,
             _ => SessionEndCause::EndedByOperator,
         };
+        if matches!(cause, LeaseEnd::Broken { .. }) && self.session(lease.session).is_some() {
+            self.broken.push((lease.session, Fence::claimed(fence)));
+        }
         self.end_lease(fence, cause);
         self.after_lease_end(lease.session, &lease.lock, session_cause);
     }
@@ -107,7 +110,7 @@ impl Naive {
                     Some(_) => SessionEndCause::Expired,
                     None => self.cause(session),
                 };
-                self.end_wait(wait.ticket, Some(Refusal::SessionGone { session, cause }));
+                self.end_wait(wait.ticket, Some(Refusal::session_gone(session, cause)));
                 self.ending.push((session, cause));
                 continue;
             }
@@ -146,7 +149,7 @@ impl Naive {
         let mut outcome = refusal.clone();
         if has_opened && self.uses(session) == 0 && !self.has_expired(session) {
             self.ending.push((session, cause));
-            outcome.get_or_insert(Refusal::SessionGone { session, cause });
+            outcome.get_or_insert(Refusal::session_gone(session, cause));
         }
         if let Some(refusal) = outcome {
             self.answer(wait.calls.clone(), &Outcome::Refused(refusal));
@@ -239,7 +242,7 @@ impl Naive {
     pub(super) fn end_wait_of_ended(&mut self, id: SessionId, ticket: u64) {
         if self.wait(ticket).is_some() {
             let cause = self.cause(id);
-            self.end_wait(ticket, Some(Refusal::SessionGone { session: id, cause }));
+            self.end_wait(ticket, Some(Refusal::session_gone(id, cause)));
         }
     }
 

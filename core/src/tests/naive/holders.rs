@@ -303,6 +303,11 @@ impl Naive {
         let released = self.held_by(id);
         self.end(id, SessionEndCause::EndedByOperator, Some(reason));
         let total = u32::try_from(released.len()).unwrap();
-        Outcome::Closed { released, total }
+        let broken = self.lowest_broken(id);
+        Outcome::Closed {
+            released,
+            total,
+            broken,
+        }
     }
 }

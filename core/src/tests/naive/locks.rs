@@ -255,6 +255,12 @@ impl Naive {
 
     /// The refusal, if a session would have too many leases and waits with this many more.
     pub(super) fn too_many(&self, id: SessionId, more: usize) -> Option<Refusal> {
+        let first = self
+            .session(id)
+            .and_then(|session| session.opened_for.clone());
+        if let Some(first) = first.filter(|_| more > 0) {
+            return Some(Refusal::SecondLock { first });
+        }
         let limit = Limit::LeasesPerSession;
         let many = self.uses(id) + more > self.bounds.leases_per_session;
         many.then_some(Refusal::Limit { limit })

@@ -340,6 +340,7 @@ impl Log {
         let (session, lock, fence) = self.lease();
         Op::SaveCheckpoint(SaveCheckpoint {
             write: self.checkpoint_write(&lock),
+            tag: Some(self.rng.random_range(0..9)).filter(|tag| *tag < 6),
             session,
             lock,
             fence,
@@ -612,7 +613,7 @@ impl Log {
                 (
                     Op::SaveCheckpoint(SaveCheckpoint { lock, .. }),
                     Outcome::CheckpointSaved { version }
-                    | Outcome::Refused(Refusal::VersionStale { version }),
+                    | Outcome::Refused(Refusal::VersionStale { version, .. }),
                 ) => {
                     self.versions.insert(lock.clone(), *version);
                 }

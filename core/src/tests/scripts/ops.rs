@@ -61,6 +61,7 @@ pub(super) fn op(machine: &Machine, words: &Words<'_>, place: &str) -> Option<Op
             lock: words.lock(),
             fence: fence(words),
             write: checkpoint_write(words).unwrap(),
+            tag: words.number("tag"),
         }),
         "delete" => Op::DeleteCheckpoint(DeleteCheckpoint {
             lock: super::super::lock(words.plain[1]),

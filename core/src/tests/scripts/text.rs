@@ -80,14 +80,24 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             });
             format!("renewed {}", rows.collect::<Vec<_>>().join(", "))
         }
-        Outcome::Closed { released, total } if released.is_empty() && *total > 0 => {
-            format!("closed total={total}")
+        Outcome::Closed {
+            released,
+            total,
+            broken,
+        } if released.is_empty() && *total > 0 => {
+            format!("closed total={total}{}", number_text("broken", *broken))
         }
-        Outcome::Closed { released, .. } => {
+        Outcome::Closed {
+            released, broken, ..
+        } => {
             let rows = released
                 .iter()
                 .map(|(lock, fence)| format!(" {lock}={fence}"));
-            format!("closed{}", rows.collect::<String>())
+            format!(
+                "closed{}{}",
+                rows.collect::<String>(),
+                number_text("broken", *broken)
+            )
         }
         Outcome::Granted(grant) => format!(
             "{} {}{} fence={} until={}{}{}",
@@ -164,8 +174,17 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Delayed { lock, until, cause } => {
             format!("refused {lock} delayed until={} by={cause:?}", until.0)
         }
-        Refusal::SessionGone { session, cause } => {
-            format!("refused {} gone={}", name_of(*session), gone_text(*cause))
+        Refusal::SessionGone {
+            session,
+            cause,
+            broken,
+        } => {
+            let broken = number_text("broken", *broken);
+            format!(
+                "refused {} gone={}{broken}",
+                name_of(*session),
+                gone_text(*cause)
+            )
         }
         Refusal::FenceStale { highest_fence } => {
             let highest = highest_fence.map_or("none".to_string(), |f| f.to_string());
@@ -179,7 +198,11 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Superseded { lock } => format!("refused {lock} superseded"),
         Refusal::Overtaken => "refused overtaken".to_string(),
         Refusal::SessionExists => "refused session_exists".to_string(),
-        Refusal::VersionStale { version } => format!("refused version_stale version={version}"),
+        Refusal::VersionStale { version, tag } => format!(
+            "refused version_stale version={version}{}",
+            number_text("tag", *tag)
+        ),
+        Refusal::SecondLock { first } => format!("refused second_lock first={first}"),
         Refusal::NotExclusive => "refused not_exclusive".to_string(),
         Refusal::PeriodOnPermits => "refused period_on_permits".to_string(),
         Refusal::WaitConflict { lock } => format!("refused {lock} wait_conflict"),
@@ -187,6 +210,10 @@ fn refusal_text(refusal: &Refusal) -> String {
         Refusal::KeyChanged { lock } => format!("refused {lock} changed"),
         Refusal::LeaseEnded { lock, fence } => format!("refused lease_ended {lock} fence={fence}"),
     }
+}
+
+fn number_text(name: &str, number: Option<impl std::fmt::Display>) -> String {
+    number.map_or_else(String::new, |number| format!(" {name}={number}"))
 }
 
 fn holders_text(holders: &[Holder]) -> String {
@@ -413,6 +440,7 @@ pub(in crate::tests) fn kind_of(outcome: &Outcome) -> String {
         Outcome::Refused(Refusal::NotExclusive) => "not_exclusive".to_string(),
         Outcome::Refused(Refusal::PeriodOnPermits) => "period_on_permits".to_string(),
         Outcome::Refused(Refusal::WaitConflict { .. }) => "wait_conflict".to_string(),
+        Outcome::Refused(Refusal::SecondLock { .. }) => "second_lock".to_string(),
         Outcome::Ring(_) => "ring".to_string(),
         Outcome::KeysChanged => "keys changed".to_string(),
         Outcome::Refused(Refusal::InvariantViolated { .. }) => "invariant_violated".to_string(),

@@ -272,7 +272,7 @@ fn refusals() -> Vec<Refusal> {
         SessionEndCause::GaveUp,
         SessionEndCause::EndedByOperator,
     ];
-    refusals.extend(causes.map(|cause| Refusal::SessionGone { session, cause }));
+    refusals.extend(causes.map(|cause| Refusal::session_gone(session, cause)));
     refusals.extend(LIMITS.map(|limit| Refusal::Limit { limit }));
     refusals
 }
