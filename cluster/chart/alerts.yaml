@@ -67,6 +67,13 @@ groups:
           summary: "The median fsync latency of node {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           action: "Check whether the volume is throttled. If a majority of the nodes is this slow, every acquire is slow too."
           runbook_url: https://lockring.github.io/lockring/docs/operations/alerts.html#lockringdiskslow
+      - alert: LockringClockWrong
+        expr: abs(lockring_clock_offset_seconds{job="lockring"}) >= 2
+        for: 10m
+        annotations:
+          summary: "The clock of node {{ $labels.instance }} differs from the majority's by {{ $value | humanizeDuration }}"
+          action: "Check the time synchronization of all nodes. Leases are not affected."
+          runbook_url: https://lockring.github.io/lockring/docs/operations/alerts.html#lockringclockwrong
       - alert: LockringHistoryStopped
         expr: lockring_history_up{job="lockring"} == 0
         for: 10m

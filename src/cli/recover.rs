@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::exit::Exit;
-use super::restore::with_exit_code;
+use super::restore::{print_checkpoints, with_exit_code};
 use super::{print, timestamp};
 use crate::config::Member;
 use crate::server::data::{self, Survivor};
@@ -47,6 +47,12 @@ pub(super) struct Recover {
     /// New peer address, if the node has moved [default: unchanged]
     #[arg(long, value_name = "HOST:PORT")]
     peer: Option<String>,
+    /// Confirm that this host's clock is right, although the data is ahead of it
+    ///
+    /// The new fencing tokens then start far above those of the old cluster. Use this option only
+    /// if an error asks for it, and from then on for all older data of that cluster.
+    #[arg(long)]
+    data_is_ahead: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -66,6 +72,7 @@ impl Recover {
 
         let cluster = survivor.cluster.clone();
         let id = survivor.id;
+        let checkpoints = survivor.contents.checkpoints;
         print_summary(&survivor)?;
         if survivor.has_earlier_format {
             print::line("the data has an earlier format, and will be migrated")?;
@@ -87,7 +94,9 @@ impl Recover {
         }
 
         let progress = print::progress("writing the new data");
-        let recovered = survivor.recover().map_err(with_exit_code)?;
+        let recovered = survivor
+            .recover(self.data_is_ahead)
+            .map_err(with_exit_code)?;
         drop(progress);
         if let Some(lost) = recovered.lost_history {
             print::message(format_args!(
@@ -97,6 +106,7 @@ impl Recover {
                 lost.end()
             ));
         }
+        print_checkpoints(checkpoints)?;
         print::line(format_args!(
             "node {id} is now the only member of cluster {cluster}; its old data is in {}",
             recovered.old_data_dir.display()
@@ -111,7 +121,7 @@ fn print_summary(survivor: &Survivor) -> anyhow::Result<()> {
     print::line(format_args!(
         "cluster {}, node {}; other members: {}\n\
          newest entry: {}, term {}, revision {}\n\
-         {} locks, {} sessions",
+         {} locks, {} sessions, {} checkpoints",
         survivor.cluster,
         survivor.id,
         others.join(", "),
@@ -120,6 +130,7 @@ fn print_summary(survivor: &Survivor) -> anyhow::Result<()> {
         contents.revision,
         contents.locks,
         contents.sessions,
+        contents.checkpoints,
     ))
 }
 

@@ -63,6 +63,12 @@ pub(super) struct Restore {
     /// the same locks as the original cluster.
     #[arg(long)]
     trial: bool,
+    /// Confirm that this host's clock is right, although the data is ahead of it
+    ///
+    /// The new fencing tokens then start far above those of the old cluster. Use this option only
+    /// if an error asks for it, and from then on for all older data of that cluster.
+    #[arg(long)]
+    data_is_ahead: bool,
 }
 
 impl Restore {
@@ -91,6 +97,7 @@ impl Restore {
         let options = RestoreOptions {
             end_sessions: self.end_sessions,
             is_trial: self.trial,
+            is_data_ahead: self.data_is_ahead,
         };
         let progress = print::progress("checking and restoring the backup");
         let (restored, commands) =
@@ -107,6 +114,7 @@ impl Restore {
                 "kept, except those of ring members"
             }
         ))?;
+        print_checkpoints(restored.checkpoints)?;
         // After a trial, the commands would end the same leases in the original cluster.
         if commands.is_empty() || self.trial {
             return Ok(());
@@ -118,6 +126,14 @@ impl Restore {
             commands.join("\n")
         ))
     }
+}
+
+/// Tells the operator about the checkpoints that a restore or a recovery has brought back.
+pub(super) fn print_checkpoints(count: u64) -> anyhow::Result<()> {
+    print::line(format_args!(
+        "brought back {count} checkpoints. A lock's checkpoint can be older than the last one \
+         saved, or missing, so its next holder can repeat work or reuse a value"
+    ))
 }
 
 /// Copies standard input to a file, because reading a backup needs random access.

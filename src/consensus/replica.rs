@@ -23,6 +23,7 @@ use super::log::snapshot::SnapshotStore;
 use super::log::store::LogStore;
 use super::net::health::PeerState;
 use super::net::links::{Links, RequestHandler};
+use super::net::majority_clock::WallClockSample;
 use super::raft::Member;
 use super::settings::RaftSettings;
 use super::status::{
@@ -254,6 +255,15 @@ impl Replica {
         self.inner.links.health.round_trip(id)
     }
 
+    /// By how many milliseconds the wall clock of the member `id` is ahead of the clocks of a
+    /// majority of the voters, or behind them if negative. `None` if too few nodes have responded.
+    pub fn clock_offset_ms(&self, id: NodeId) -> Option<i64> {
+        let links = &self.inner.links;
+        let own = WallClockSample::local(self.inner.applied.clock.wall_ms());
+        let majority = links.majority_clock(own)?;
+        Some(links.wall_clock(id, own)?.offset_ms(majority, own.received))
+    }
+
     /// How many invariant violations the state machine has reported since this node started.
     pub fn invariant_violations(&self) -> u64 {
         self.inner.applied.violations.total()
@@ -279,6 +289,7 @@ impl Replica {
             diverged_replicas: inner.diverged_replicas.load(Ordering::Relaxed),
             invariant_violations: self.invariant_violations(),
             disk_stalled: Duration::from_millis(inner.stalled_ms.load(Ordering::Relaxed)),
+            clock_offset_ms: self.clock_offset_ms(self.id()),
             syncs: inner.wal.sync_histogram(),
             round_trips: inner.links.health.round_trip_histograms(),
         }

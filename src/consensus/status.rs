@@ -217,6 +217,8 @@ pub struct ReplicaMetrics {
     pub invariant_violations: u64,
     /// How long the current write to the log has been stalled.
     pub disk_stalled: Duration,
+    /// See [`Replica::clock_offset_ms`](super::Replica::clock_offset_ms).
+    pub clock_offset_ms: Option<i64>,
     /// The durations of the writes to the log, including their fsyncs.
     pub syncs: Histogram,
     /// The round-trip times to each of the other members.

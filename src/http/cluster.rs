@@ -254,31 +254,46 @@ fn cluster_response(response: ServiceResponse<ClusterView>) -> Success {
 mod tests {
     use super::*;
 
-    #[test]
-    fn leader_without_a_vote_is_shown() {
-        let status = MemberStatus {
-            id: 1,
-            api: String::new(),
-            peer: String::new(),
-            is_voter: false,
-            matched: None,
-            lag: None,
+    /// A cluster whose only node is the leader.
+    fn cluster(is_voter: bool, clock_offset_ms: i64) -> ClusterView {
+        let node = NodeView {
+            status: MemberStatus {
+                id: 1,
+                api: String::new(),
+                peer: String::new(),
+                is_voter,
+                matched: None,
+                lag: None,
+            },
+            unreachable_reason: None,
+            unreachable_for: None,
+            round_trip: None,
+            clock_offset_ms: Some(clock_offset_ms),
+            report: None,
         };
-        assert_eq!(role(&status, Some(1)), wire::NodeRole::Learner);
-
-        let cluster = ClusterView {
+        ClusterView {
             cluster: String::new(),
             leader: Some(1),
             term: 1,
-            nodes: vec![NodeView {
-                status,
-                unreachable_reason: None,
-                unreachable_for: None,
-                round_trip: None,
-                report: None,
-            }],
+            nodes: vec![node],
             unlisted: Vec::new(),
-        };
+        }
+    }
+
+    #[test]
+    fn leader_without_a_vote_is_shown() {
+        let cluster = cluster(false, 0);
+        let role = role(&cluster.nodes[0].status, Some(1));
+        assert_eq!(role, wire::NodeRole::Learner);
         assert!(cluster.warnings()[0].starts_with("node 1 is the leader but not a voter"));
+    }
+
+    #[test]
+    fn wrong_clock_is_shown() {
+        assert_eq!(cluster(true, 1_999).warnings(), [""; 0]);
+        for (offset_ms, text) in [(3_599_990, "1h00m ahead of"), (-2_000, "2s behind")] {
+            let expected = format!("the clock of node 1 is {text} the clocks of the majority");
+            assert_eq!(cluster(true, offset_ms).warnings(), [expected]);
+        }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use lockring_client::wire::ErrorCode;
 use parking_lot::Mutex;
@@ -250,9 +251,22 @@ impl Collector for NodeCollector {
             violations.metric_type(),
         )?)?;
 
+        encode_clock_offset(&node, &mut to)?;
         encode_latencies(&node, &mut to)?;
         self.encode_tokens(&mut to)
     }
+}
+
+fn encode_clock_offset(node: &NodeMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+    let Some(offset_ms) = node.replica.clock_offset_ms else {
+        return Ok(());
+    };
+    let seconds = Duration::from_millis(offset_ms.unsigned_abs()).as_secs_f64();
+    let gauge = ConstGauge::new(if offset_ms < 0 { -seconds } else { seconds });
+    let name = "lockring_clock_offset_seconds";
+    let help = "Time by which this node's wall clock is ahead of the clocks of a majority of the \
+        voters. Negative if it is behind";
+    gauge.encode(to.encode_descriptor(name, help, None, gauge.metric_type())?)
 }
 
 fn encode_latencies(node: &NodeMetrics, to: &mut DescriptorEncoder<'_>) -> std::fmt::Result {

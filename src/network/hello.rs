@@ -95,7 +95,8 @@ pub struct ClusterIncarnation {
     /// is recovered or restored.
     pub number: u64,
     /// A timestamp that orders the generations of a cluster: when the cluster was created, or last
-    /// recovered or restored, in milliseconds since 1970.
+    /// recovered or restored, in milliseconds since 1970. It is in the future if the cluster's
+    /// fencing tokens are ahead of the clock.
     pub generation: u64,
 }
 

@@ -15,10 +15,9 @@ use std::time::Duration;
 
 use lockring_core::{Event, Machine, NodeId, Reason};
 
-use crate::clock;
+use super::generation;
 use crate::config::{self, Config};
 use crate::consensus::{Member, SavedState, inspect_backup};
-use crate::duration;
 use crate::migration::convert_history;
 use crate::network::ClusterIncarnation;
 use crate::storage::disk::{Disk, RealDisk};
@@ -37,10 +36,6 @@ const STAGING_DIR: &str = "recovered";
 /// The connect timeout and the read timeout for probing whether a node is running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The largest clock skew between hosts that [`check_clock`] waits out instead of reporting an
-/// error.
-const CLOCK_SKEW_MS_MAX: u64 = 10_000;
-
 /// A summary of the state in a backup or a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contents {
@@ -52,6 +47,8 @@ pub struct Contents {
     pub locks: u64,
     /// The number of sessions.
     pub sessions: u64,
+    /// The number of checkpoints.
+    pub checkpoints: u64,
 }
 
 /// Why data cannot be restored or recovered.
@@ -99,6 +96,7 @@ impl Contents {
             revision: saved.machine.revision(),
             locks: counts.locks as u64,
             sessions: counts.sessions as u64,
+            checkpoints: counts.checkpoints as u64,
         }
     }
 
@@ -146,6 +144,7 @@ impl Contents {
             revision: summary.revision,
             locks: summary.locks,
             sessions: summary.sessions,
+            checkpoints: summary.checkpoints,
         })
     }
 }
@@ -158,6 +157,8 @@ pub struct RestoreOptions {
     /// Whether this is a trial restore, which only tests the backup. The original cluster may keep
     /// running during a trial, so the new cluster must use different addresses.
     pub is_trial: bool,
+    /// Whether the operator confirms that this host's clock is right, although the backup is ahead.
+    pub is_data_ahead: bool,
 }
 
 /// Creates the data directory of a new cluster from a backup. This node is the new cluster's only
@@ -183,7 +184,6 @@ pub fn restore<T>(
 
     let mut saved =
         SavedState::from_backup(backup).map_err(io_error("cannot read the backup", backup))?;
-    check_clock(&saved)?;
     let contents = Contents::of(&saved);
     if options.is_trial {
         check_trial(member, &saved)?;
@@ -198,6 +198,7 @@ pub fn restore<T>(
         return Err(DataError::Usage(format!("{} {why}", dir.display())));
     }
 
+    let wall_ms = generation::wait(&saved, options.is_data_ahead).map_err(DataError::Usage)?;
     let write = || {
         if options.end_sessions {
             let reason = format!("restored from the backup of revision {}", contents.revision);
@@ -210,9 +211,9 @@ pub fn restore<T>(
             // A cluster incarnation identifies a cluster and its restores. Create a new one instead
             // of the successor of the backup's incarnation, so that the nodes of the original
             // cluster ignore the trial cluster.
-            ClusterIncarnation::new(clock::wall_ms())
+            ClusterIncarnation::new(wall_ms)
         } else {
-            saved.cluster_incarnation().next(clock::wall_ms())
+            saved.cluster_incarnation().next(wall_ms)
         };
         let member = Member {
             api: member.api.clone(),
@@ -235,31 +236,6 @@ pub fn restore<T>(
 /// session IDs, which are credentials.
 pub fn make_new_files_private() {
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
-}
-
-/// Checks that this host's clock is not behind the latest timestamp in the data, and sleeps until
-/// the clock has caught up if the difference is small.
-///
-/// A new cluster derives its first fencing token from the clock. If the clock were behind, a later
-/// restore could issue the same fencing tokens again.
-fn check_clock(saved: &SavedState) -> Result<(), DataError> {
-    let latest_ms = saved.wall_ms.max(saved.cluster_incarnation().generation);
-    // A cluster's first fencing token is derived from its creation time in whole seconds, so the
-    // clock must reach the next whole second. For example, if the latest timestamp is 12:00:05.300,
-    // the clock must reach 12:00:06.000.
-    // The old cluster may have been running until now, so the current second counts too.
-    let next_second_ms = (latest_ms.max(clock::wall_ms()) / 1000 + 1) * 1000;
-    let behind_ms = next_second_ms.saturating_sub(clock::wall_ms());
-    if behind_ms <= CLOCK_SKEW_MS_MAX {
-        std::thread::sleep(Duration::from_millis(behind_ms));
-        return Ok(());
-    }
-    let behind = duration::format(behind_ms);
-    let why = "behind the latest timestamp in the data. New fencing tokens are derived from the \
-        clock, so correct the clock first";
-    Err(DataError::Usage(format!(
-        "this host's clock is {behind} {why}"
-    )))
 }
 
 /// Checks that no node of the old cluster is running.
@@ -432,12 +408,12 @@ impl Survivor {
     }
 
     /// Converts the data directory into that of a new cluster, with this node as the only member.
+    /// For `is_data_ahead`, see [`RestoreOptions::is_data_ahead`].
     ///
     /// # Errors
     /// Fails if a member is still running, the host's clock is too far behind the data, disk I/O
     /// fails, or part of the old data cannot be moved.
-    pub fn recover(self) -> Result<Recovered, DataError> {
-        check_clock(&self.saved)?;
+    pub fn recover(self, is_data_ahead: bool) -> Result<Recovered, DataError> {
         let peers = self
             .saved
             .members
@@ -470,11 +446,12 @@ impl Survivor {
             }
         }
 
+        let wall_ms = generation::wait(&self.saved, is_data_ahead).map_err(DataError::Usage)?;
         let new = dir.join(STAGING_DIR);
         let incarnation = rand::random();
         let member = Member {
             incarnation,
-            cluster_incarnation: self.member.cluster_incarnation.next(clock::wall_ms()),
+            cluster_incarnation: self.member.cluster_incarnation.next(wall_ms),
             ..self.member
         };
 

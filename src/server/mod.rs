@@ -16,6 +16,7 @@
 mod traces;
 mod telemetry;
 mod shutdown;
+mod generation;
 pub mod data;
 mod availability;
 mod expiry;

@@ -9,6 +9,7 @@ use lockring_core::NodeId;
 
 use super::{READ_TIMEOUT, Service, ServiceError, ServiceResponse};
 use crate::consensus::{Backup, ClusterStatus, Founder, MemberStatus, NewCluster, NodeReport};
+use crate::duration;
 use crate::latency::LatencySummary;
 
 /// The cluster as this node sees it.
@@ -28,7 +29,7 @@ pub struct ClusterView {
 
 impl ClusterView {
     /// Returns warnings about the reachable nodes: failed connections between nodes, a leader that
-    /// is stuck or is not a voter, slow disks, and high round-trip times.
+    /// is stuck or is not a voter, slow disks, high round-trip times, and wrong clocks.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let reports = self
@@ -67,12 +68,20 @@ impl ClusterView {
             }
         }
 
-        for node in self.nodes.iter().filter(|node| node.report.is_some()) {
+        for node in &self.nodes {
+            let id = node.status.id;
             let round_trip = node.round_trip.unwrap_or_default().median;
             if round_trip >= SLOW_ROUND_TRIP {
-                let id = node.status.id;
                 let ms = round_trip.as_millis();
                 warnings.push(format!("the round-trip time to node {id} is {ms} ms"));
+            }
+            let offset_ms = node.clock_offset_ms.unwrap_or_default();
+            if offset_ms.unsigned_abs() >= WRONG_CLOCK_MS {
+                let offset = duration::format((offset_ms.unsigned_abs() + 500) / 1_000 * 1_000);
+                let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+                warnings.push(format!(
+                    "the clock of node {id} is {offset} {direction} the clocks of the majority"
+                ));
             }
         }
         warnings
@@ -91,6 +100,8 @@ pub struct NodeView {
     pub unreachable_for: Option<Duration>,
     /// The recent round-trip times from the local node to this member.
     pub round_trip: Option<LatencySummary>,
+    /// By how much the node's wall clock is ahead of those of a majority, if that is known.
+    pub clock_offset_ms: Option<i64>,
     /// The status that the node reported, if it responded.
     pub report: Option<NodeReport>,
 }
@@ -116,6 +127,8 @@ const SLOW_FSYNC: Duration = Duration::from_secs(2);
 /// The round-trip time at which [`ClusterView::warnings`] reports a node. At this latency, read
 /// barriers can time out with the default settings.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(500);
+/// The offset from the majority at which [`ClusterView::warnings`] reports a wall clock.
+const WRONG_CLOCK_MS: u64 = 2_000;
 
 impl Service {
     /// Returns the cluster status as this node sees it, even if there is no leader.
@@ -152,6 +165,7 @@ impl Service {
             .map(|(status, report)| NodeView {
                 unreachable_for: replica.down_for(status.id),
                 round_trip: replica.round_trip(status.id).filter(|_| report.is_ok()),
+                clock_offset_ms: replica.clock_offset_ms(status.id),
                 ..node_view(status, report, highest_index)
             })
             .collect();
@@ -386,6 +400,7 @@ fn node_view(
         unreachable_reason: report.as_ref().err().cloned(),
         unreachable_for: None,
         round_trip: None,
+        clock_offset_ms: None,
         report: report.ok(),
     }
 }

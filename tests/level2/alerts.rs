@@ -44,6 +44,10 @@ const CASES: &[(&str, Series)] = &[
         &[("lockring_disk_stalled_seconds", "0x9 5x30")],
     ),
     (
+        "ClockWrong",
+        &[("lockring_clock_offset_seconds", "1.5x9 -3600x30")],
+    ),
+    (
         "DiskSlow",
         &[
             (

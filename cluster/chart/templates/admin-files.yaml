@@ -50,7 +50,7 @@ else
 fi
 backup=${1:-$(ls *.backup | tail -n 1)}
 lockring restore "$backup" --trial --data-dir /tmp/trial --cluster-id trial --id 1 \
-    --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure
+    --member 1=http://127.0.0.1:1,127.0.0.1:2 --insecure @AHEAD@
 echo "$backup"
 {{- end }}
 
@@ -68,14 +68,14 @@ data:
     {{- $volumes := dict "/var/lib/lockring" (print $data "@ARGUMENT@") }}
     {{- /* The first `recover`, without --yes, changes nothing. It serves to detect missing Raft log
            files, which abort the recovery unless --incomplete is given. */}}
-    {{- $recover := `found=$(lockring recover 2>&1 </dev/null || true); case "@OPTION@:$found" in :*warning:*missing*) echo "$found" | grep '^warning:'; exit 1 ;; esac; lockring recover --yes` }}
+    {{- $recover := `found=$(lockring recover 2>&1 </dev/null || true); case "@OPTION@:$found" in :*warning:*missing*) echo "$found" | grep '^warning:'; exit 1 ;; esac; lockring recover --yes @AHEAD@` }}
     {{- include "lockring.task" (list . "recover" $recover $volumes) | indent 4 }}
 {{- if .Values.backups.enabled }}
   check.yaml: |
     {{- $volumes = dict "/backups" $backups }}
     {{- include "lockring.task" (list . "check" (include "lockring.check" .) $volumes) | indent 4 }}
   rehearse.yaml: |
-    {{- $script := `lockring restore "/backups/$1" --config /etc/lockring/node-1.toml` }}
+    {{- $script := `lockring restore "/backups/$1" --config /etc/lockring/node-1.toml @AHEAD@` }}
     {{- include "lockring.task" (list . "rehearse" (print $script " --data-dir /tmp/data >/dev/null") $volumes) | indent 4 }}
   restore.yaml: |
     {{- $volumes = dict "/backups" $backups "/var/lib/lockring" (print $data 1) }}

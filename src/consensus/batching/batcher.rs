@@ -35,7 +35,7 @@ use super::queue::{CREDIT_INTERVAL, FairQueue, QueuePosition, Scheduling};
 use crate::clock::{self, now};
 use crate::consensus::log::applier::{AppliedState, Raft};
 use crate::consensus::net::links::Links;
-use crate::consensus::net::majority_clock::{self, WallClockSample};
+use crate::consensus::net::majority_clock::WallClockSample;
 use crate::consensus::raft::EncodedEntry;
 use crate::consensus::settings::RaftSettings;
 use crate::consensus::status::Role;
@@ -416,17 +416,8 @@ impl Writer {
 
     /// The wall-clock time according to a majority of the voters.
     fn majority_clock(&self) -> Option<MajorityClock> {
-        let membership = self.links.membership()?;
         let own = WallClockSample::local(self.applied.clock.wall_ms());
-        let sample_of = |id| {
-            if id == self.links.id {
-                Some(own)
-            } else {
-                self.links.health.wall_clock(id)
-            }
-        };
-        let voter_sets = membership.membership().get_joint_config();
-        majority_clock::read(voter_sets, sample_of, own.received)
+        self.links.majority_clock(own)
     }
 
     /// Whether an entry without commands is needed: to raise the feature level, to count downtime,

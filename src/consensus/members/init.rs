@@ -32,12 +32,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use crate::clock::now;
+use crate::clock::{self, now};
 use crate::consensus::leadership::Event;
+use crate::consensus::net::majority_clock::{self, WallClockSample};
 use crate::consensus::raft::Member;
 use crate::consensus::replica::{Replica, ReplicaInner};
 use crate::consensus::status::MembershipError;
-use crate::consensus::wire;
+use crate::consensus::wire::{self, Pong};
 use crate::network::{CallError, ClusterIncarnation, ConnectedPeer, Position, Target};
 use crate::planted::{self, Plant};
 
@@ -188,15 +189,7 @@ impl ReplicaInner {
             )));
         }
 
-        let wall_ms = self.applied.clock.wall_ms();
-        if wall_ms / 1000 < limits::NUMBERS_SINCE_S {
-            return Err(refused(format!(
-                "the clock of node {} is set to a time before 2025. The first fencing token is \
-                 derived from the clock, so correct the clock before you create the cluster",
-                identity.id
-            )));
-        }
-
+        let wall_ms = self.founders_wall_ms(&new.founders).await?;
         let cluster_incarnation = ClusterIncarnation::new(wall_ms);
         let incarnations = replies.into_iter().flatten();
         let members: BTreeMap<NodeId, Member> = new
@@ -240,6 +233,47 @@ impl ReplicaInner {
             sleep(MEMBERSHIP_POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Returns a time that the wall clocks of a majority of the founders have reached, so that a
+    /// wrong clock on this node does not determine the first fencing token.
+    async fn founders_wall_ms(&self, founders: &[Founder]) -> Result<u64, MembershipError> {
+        let read = async |founder: &Founder| {
+            let sent = clock::instant();
+            let mut wall_ms = None;
+            if founder.id != self.id {
+                let pong: Pong = self
+                    .call_founder(founder, wire::PING, &level::latest())
+                    .await?;
+                wall_ms = pong.wall_ms;
+            }
+            let sample = WallClockSample {
+                // Below `level::MAJORITY_CLOCK`, a node does not report its time.
+                wall_ms: wall_ms.unwrap_or_else(|| self.applied.clock.wall_ms()),
+                sent,
+                received: clock::instant(),
+            };
+            Ok((founder.id, sample))
+        };
+        let samples: BTreeMap<_, _> = join_all(founders.iter().map(read))
+            .await
+            .into_iter()
+            .collect::<Result<_, String>>()
+            .map_err(|problem| refused(format!("nothing was changed: {problem}")))?;
+
+        let voters = [samples.keys().copied().collect()];
+        let wall_ms =
+            majority_clock::read(&voters, |id| samples.get(&id).copied(), clock::instant())
+                .expect("every founder has a sample")
+                .earliest_ms;
+        let is_unset = |ms: u64| ms / 1000 < limits::NUMBERS_SINCE_S;
+        match samples.iter().find(|(_, sample)| is_unset(sample.wall_ms)) {
+            Some((id, _)) if is_unset(wall_ms) => Err(refused(format!(
+                "the clock of node {id} is set to a time before 2025. The first fencing token is \
+                 derived from the clocks, so correct them before you create the cluster"
+            ))),
+            _ => Ok(wall_ms),
+        }
     }
 
     /// Returns the incarnation of this node if it can become a member of a new cluster, and

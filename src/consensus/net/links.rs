@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use lockring_core::NodeId;
+use lockring_core::{MajorityClock, NodeId};
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::DataLossDetector;
 use super::health::{Health, PeerState};
+use super::majority_clock::{self, WallClockSample};
 use super::pace::CommitInterest;
 use super::undecodable::Undecodable;
 use crate::consensus::log::applier::Raft;
@@ -195,6 +196,23 @@ impl Links {
         let metrics = self.members.0.get()?.server_metrics();
         let membership = Arc::clone(&metrics.borrow_watched().membership_config);
         Some(membership)
+    }
+
+    /// The wall-clock time according to a majority of the voters, at the time of `own`, which is a
+    /// reading of this node's clock.
+    pub(crate) fn majority_clock(&self, own: WallClockSample) -> Option<MajorityClock> {
+        let membership = self.membership()?;
+        let voter_sets = membership.membership().get_joint_config();
+        majority_clock::read(voter_sets, |id| self.wall_clock(id, own), own.received)
+    }
+
+    /// The latest reading of a member's wall clock, which is `own` for this node.
+    pub(crate) fn wall_clock(&self, id: NodeId, own: WallClockSample) -> Option<WallClockSample> {
+        if id == self.id {
+            Some(own)
+        } else {
+            self.health.wall_clock(id)
+        }
     }
 
     /// The latest membership that this node knows to be committed.

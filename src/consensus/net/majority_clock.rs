@@ -42,6 +42,15 @@ impl WallClockSample {
         // Both the reading and the age are rounded down.
         self.wall_ms.saturating_add(whole_ms(age) + 2)
     }
+
+    /// By how much this clock is certainly ahead of `majority` at `now`. The result is negative if
+    /// the clock is behind.
+    pub(crate) fn offset_ms(self, majority: MajorityClock, now: Instant) -> i64 {
+        let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
+        let ahead_ms = self.earliest_ms(now).saturating_sub(majority.latest_ms);
+        let behind_ms = majority.earliest_ms.saturating_sub(self.latest_ms(now));
+        signed(ahead_ms) - signed(behind_ms)
+    }
 }
 
 /// Returns the bounds at `now` that a majority of each set of voters confirms. There are two sets

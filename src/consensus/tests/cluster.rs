@@ -155,7 +155,7 @@ impl Cluster {
         cluster.init(&[1, 2, 3]).await
     }
 
-    async fn init(mut self, founders: &[NodeId]) -> Self {
+    pub(super) async fn init(mut self, founders: &[NodeId]) -> Self {
         for id in founders {
             self.start(*id).await;
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockring_core::limits::NUMBERS_PER_SECOND;
+use lockring_core::limits::{NUMBERS_PER_SECOND, NUMBERS_SINCE_S};
 use lockring_core::{Op, Outcome, Release};
 use tokio::time::sleep;
 
@@ -97,4 +97,35 @@ async fn leader_with_a_wrong_clock_moves_neither_tokens_nor_periods() {
         assert!(!is_job_due(&cluster).await, "{error_ms} ms");
     }
     cluster.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn founder_with_a_wrong_clock_moves_no_token_and_is_reported_by_every_node() {
+    for (wrong, error_ms) in [(1, 30 * DAY_MS), (1, -3_650 * DAY_MS), (3, DAY_MS)] {
+        let mut cluster = Cluster::without_nodes();
+        cluster.clock_errors_ms.insert(wrong, error_ms);
+        let started = (clock::now(), clock::wall_ms());
+        let mut cluster = cluster.init(&[1, 2, 3]).await;
+
+        let generation = cluster.nodes[&2].cluster_incarnation().unwrap().generation;
+        let fence = next_fence(&cluster, "first").await;
+        let fence_ms = (NUMBERS_SINCE_S + fence / NUMBERS_PER_SECOND) * 1_000;
+        let tolerance_ms = clock::whole_ms(started.0.elapsed()) + 1_000;
+        for ms in [generation, fence_ms] {
+            assert!(ms.abs_diff(started.1) <= tolerance_ms, "{error_ms} ms");
+        }
+
+        sleep(Duration::from_secs(1)).await;
+        for node in cluster.nodes.values() {
+            for id in 1..=3 {
+                let expected_ms = if id == wrong { error_ms } else { 0 };
+                let offset_ms = node.clock_offset_ms(id).unwrap();
+                assert!(
+                    offset_ms.abs_diff(expected_ms) < 100,
+                    "{id}: {offset_ms} ms"
+                );
+            }
+        }
+        cluster.stop_all().await;
+    }
 }

@@ -169,3 +169,44 @@ async fn restore_keeps_locks_and_prints_the_commands_that_end_long_leases() {
     sh(&cluster, &commands.join("\n"));
     assert_eq!(long_lived().await, [""; 0]);
 }
+
+#[tokio::test]
+async fn backup_that_is_ahead_is_restored_again_with_new_tokens() {
+    let mut cluster = one_node().await;
+    let next_fence = async |cluster: &Cluster| {
+        let caller = Caller::of(cluster);
+        let lease = caller
+            .acquire(&caller.open("a").await, &fresh_key(), 0)
+            .await;
+        lease.fence
+    };
+    sh(
+        &cluster,
+        "lockring exec job -- lockring checkpoint save 7; lockring backup --output backup",
+    );
+
+    // The confirmation moves the tokens years ahead.
+    cluster.kill(1).unwrap();
+    cluster.wipe(1).unwrap();
+    let confirmed = "lockring restore backup --config $config --data-is-ahead";
+    let output = sh(&cluster, confirmed);
+    assert!(output.contains("brought back 1 checkpoints"), "{output}");
+    // Before the node has run, its data does not show which clock is wrong.
+    let copy = "--trial --data-dir trial --api http://127.0.0.1:1 --peer 127.0.0.1:2";
+    let snapshot = "lockring restore $(find . -path '*/snapshots/*') --config $config";
+    let refused = try_sh(&cluster, &format!("{snapshot} {copy}"));
+    let error = String::from_utf8(refused.stderr).unwrap();
+    assert!(error.contains("add --data-is-ahead"), "{error}");
+
+    cluster.restart(1).unwrap();
+    cluster.wait_ready(1).await.unwrap();
+    next_fence(&cluster).await;
+    sh(&cluster, "lockring backup --output backup");
+    let mut highest = next_fence(&cluster).await;
+    for _ in 0..2 {
+        restore(&mut cluster).await;
+        let fence = next_fence(&cluster).await;
+        assert!(fence > highest, "{fence} after {highest}");
+        highest = fence;
+    }
+}

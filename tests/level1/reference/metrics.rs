@@ -35,7 +35,7 @@ const SECTIONS: &[(&str, &str)] = &[
     (
         "Raft, disk latency and network latency",
         "members term is_leader revision last_log committed applied snapshot purged \
-         feature_level disk_stalled wal_ peer_",
+         feature_level clock_ disk_stalled wal_ peer_",
     ),
     ("Usage and quotas per access token", "token_"),
 ];
