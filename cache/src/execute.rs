@@ -28,10 +28,6 @@ pub(crate) fn run(
         return uncertain(node, operation.command);
     }
 
-    if node.origin.is_some() && !operation.command.is_read() && operation.command != Command::Fill {
-        // Even a write that finds no value, such as `EXPIRE`, must not be overtaken by a fill.
-        store.record_change(operation.slot);
-    }
     let is_miss = operation.command == Command::Get && reply == Reply::Null;
     if is_miss
         && node.origin.is_some()
@@ -119,6 +115,11 @@ pub(crate) fn run_batch(node: &Node, batch: &Batch, deadline_ms: Option<u64>) ->
             }
             if matches!(outcome, Outcome::Missed(_)) {
                 misses.missed_slots.insert(operation.slot);
+            } else if !operation.command.is_read() && misses.missed_slots.contains(&operation.slot)
+            {
+                // A transaction cannot wait for the load. Discard the fill, which would otherwise
+                // overtake a write that has found no value, such as `EXPIRE`.
+                store.record_change(operation.slot);
             }
             outcomes.push(outcome);
         }

@@ -26,7 +26,7 @@ use lockring_resp::BULK_BYTES_MAX;
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::command::{Command, Operation, OwnedOperation};
 use crate::freshness::Freshness;
@@ -34,6 +34,8 @@ use crate::store::SlotVersion;
 
 /// Timeout for loading one value, including the time that the request spends queued.
 pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to read a body that is not a value, so that its connection can be reused.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent requests to the origin.
 pub(crate) const REQUESTS_MAX: usize = 64;
 /// Maximum number of idle connections.
@@ -231,9 +233,16 @@ impl Origin {
         };
         let (head, body) = response.map_err(|error| failed(&error))?.into_parts();
 
-        let (value, ttl_ms_max) = match head.status {
-            StatusCode::OK => (Some(read_value(body).await?), u64::MAX),
-            StatusCode::NOT_FOUND | StatusCode::GONE => (None, NEGATIVE_TTL_MS),
+        let body = read_value(body);
+        let value = if head.status == StatusCode::OK {
+            Some(body.await?)
+        } else {
+            let _ = timeout(DRAIN_TIMEOUT, body).await;
+            None
+        };
+        let ttl_ms_max = match head.status {
+            StatusCode::OK => u64::MAX,
+            StatusCode::NOT_FOUND | StatusCode::GONE => NEGATIVE_TTL_MS,
             other => return Err(LoadError::Failed(format!("status {other}"))),
         };
         let after = |delay| Freshness::of(&head.headers, SystemTime::now(), delay);
@@ -320,7 +329,6 @@ mod tests {
     use futures_util::future::join_all;
     use lockring_core::limits::NUMBERS_PER_SECOND;
     use tokio::net::TcpListener;
-    use tokio::time::timeout;
 
     use super::*;
     use crate::reply::Reply;
@@ -403,6 +411,19 @@ mod tests {
                 store.remove(5, b"another key");
             }
             store.fill(5, b"k", Some(value), Freshness::lasting(ttl_ms), version);
+            assert!(matches!(store.absence(5, b"k"), Absence::Unknown(None)));
+        }
+    }
+
+    #[test]
+    fn slow_response_does_not_bring_back_a_deleted_value() {
+        for ttl_ms in [0, 5_000] {
+            let mut store = Store::new(1 << 20, 60_000);
+            store.put(5, b"k", b"old", 1).unwrap();
+            store.set_time(1, 1);
+            let version = store.version(5);
+            store.fill(5, b"k", None, Freshness::lasting(ttl_ms), version);
+            store.fill(5, b"k", Some(b"old"), Freshness::lasting(9), version);
             assert!(matches!(store.absence(5, b"k"), Absence::Unknown(None)));
         }
     }

@@ -250,13 +250,28 @@ impl Store {
         freshness: Freshness,
         version: SlotVersion,
     ) {
-        if self.peek(slot, key).is_none() {
-            self.entries.remove(slot, key);
-        }
-        if self.version(slot) == version && freshness.ttl_ms > 0 {
+        let is_current = self.version(slot) == version;
+        let stored = self.entries.get(slot, key);
+        let is_expired = stored.is_some_and(|entry| entry.expires_at <= self.unix_ms);
+        let is_stored = is_current && freshness.ttl_ms > 0;
+        // Loads through different nodes can finish in any order. If the key may have been deleted,
+        // keep neither response, and discard those that are still under way.
+        let is_in_doubt = stored.is_some_and(|entry| match (is_expired, is_stored) {
+            (true, is_stored) => entry.has_value && !is_stored,
+            (false, true) => entry.has_value != value.is_some(),
+            (false, false) => is_current,
+        });
+        if is_in_doubt {
+            self.remove(slot, key);
+        } else if is_stored {
             let expires_at = self.unix_ms.saturating_add(freshness.ttl_ms);
             // A value that is too large is not cached, so every read loads it from the origin.
-            let _ = self.insert(slot, key, value, expires_at, Source::Origin(freshness));
+            if self
+                .insert(slot, key, value, expires_at, Source::Origin(freshness))
+                .is_err()
+            {
+                self.entries.remove(slot, key);
+            }
         }
     }
 
