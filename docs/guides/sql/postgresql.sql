@@ -26,11 +26,11 @@ CREATE TABLE IF NOT EXISTS lockring.fences (
 LOCK TABLE lockring.fences IN EXCLUSIVE MODE;
 
 -- A single row with the highest fencing token that `prune` has deleted. For a lock that has no row
--- in `fences`, `enter` rejects tokens below this value. A database that was loaded from a
--- schema-only dump lacks the row until the first `prune`.
+-- in `fences`, `enter` rejects tokens below this value. The first `prune` creates the row, so that
+-- a dump of the schema and one of the data can be loaded separately.
 CREATE TABLE IF NOT EXISTS lockring.pruned (fence bigint PRIMARY KEY);
+DELETE FROM lockring.pruned WHERE fence < (SELECT max(fence) FROM lockring.pruned);
 CREATE UNIQUE INDEX IF NOT EXISTS pruned_has_one_row ON lockring.pruned ((true));
-INSERT INTO lockring.pruned VALUES (0) ON CONFLICT DO NOTHING;
 
 -- Checks and records a fencing token, which allows the current transaction to write to the tables
 -- that the lock protects. Blocks while another open transaction has called `enter` for the same
@@ -74,7 +74,8 @@ BEGIN
     END IF;
     PERFORM set_config('lock_timeout', usual_timeout, true);
     -- The setting is local to the transaction, so it cannot leak through a connection pool.
-    PERFORM set_config('lockring.entered', (lockring.entered() || written::text)::text, true);
+    PERFORM set_config('lockring.entered',
+        array_prepend(enter.lock || '@' || written::text, lockring.entered())::text, true);
 END $$;
 
 -- Restrict access, because a caller can lock out legitimate holders by passing a very high token.
@@ -86,8 +87,9 @@ REVOKE EXECUTE ON FUNCTION lockring.enter FROM public;
 CREATE OR REPLACE FUNCTION lockring.enter_slot(ring text, slot bigint, epoch bigint) RETURNS void
 LANGUAGE sql RETURN lockring.enter(ring || '/#slot-' || slot, epoch);
 
--- Returns the addresses (`ctid`) of the rows in `fences` that the current transaction claims to
--- have entered. Any user can change this setting, so `has_entered` verifies each claim.
+-- Returns the locks that the current transaction claims to have entered, newest first. Each is
+-- followed by `@` and the address (`ctid`) of its row in `fences`. Any user can change this
+-- setting, so `has_entered` verifies each claim.
 CREATE OR REPLACE FUNCTION lockring.entered() RETURNS text[] LANGUAGE sql STABLE
 RETURN nullif(current_setting('lockring.entered', true), '')::text[];
 
@@ -100,10 +102,18 @@ LANGUAGE plpgsql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_tidscan = on AS $$
 DECLARE
     claimed text;
+    address tid;
 BEGIN
     FOREACH claimed IN ARRAY coalesce(lockring.entered(), '{}') LOOP
-        PERFORM FROM lockring.fences WHERE ctid = claimed::tid
-            AND entered_by = pg_current_xact_id() AND starts_with(lock, prefix);
+        CONTINUE WHEN NOT starts_with(claimed, prefix);
+        address := substring(claimed FROM '@([(][0-9]+,[0-9]+[)])$');
+        IF address IS NOT NULL THEN
+            PERFORM FROM lockring.fences WHERE ctid = address
+                AND entered_by = pg_current_xact_id() AND starts_with(lock, prefix);
+        ELSE
+            -- The claim of an `enter` that has waited for an upgrade has no address.
+            PERFORM FROM lockring.fences WHERE lock = claimed AND entered_by = pg_current_xact_id();
+        END IF;
         IF FOUND THEN
             RETURN true;
         END IF;

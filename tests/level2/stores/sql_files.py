@@ -118,6 +118,23 @@ class Installation(Case):
         self.db.run("BEGIN", enter("invoices/7", 34), WRITE, "COMMIT")
 
     @only_postgresql
+    def test_claim_without_an_address_is_verified_by_its_name(self):
+        claim = "SELECT set_config('lockring.entered', '{invoices/7}', true)"
+        self.db.run("BEGIN", enter("invoices/7", 34), claim, WRITE, "COMMIT")
+        with self.refused("has not entered"):
+            self.db.run("BEGIN", claim, WRITE)
+        self.db.run("ROLLBACK")
+
+    @only_postgresql
+    def test_installation_accepts_the_pruned_token_of_a_data_only_dump(self):
+        self.db.run("TRUNCATE lockring.pruned")
+        install()
+        self.db.run("INSERT INTO lockring.pruned VALUES (100)")
+        self.addCleanup(self.db.run, "UPDATE lockring.pruned SET fence = 0")
+        with self.refused("were pruned"):
+            self.db.run(enter("invoices/new", 50))
+
+    @only_postgresql
     def test_file_stays_inside_the_transaction_of_a_migration(self):
         install("BEGIN; CREATE TABLE migrated (id int);", after="ROLLBACK")
         self.assertIsNone(self.db.run("SELECT to_regclass('migrated')"))
