@@ -50,7 +50,7 @@ pub(super) struct Recover {
     /// Confirm that this host's clock is right, although the data is ahead of it
     ///
     /// The new fencing tokens then start far above those of the old cluster. Use this option only
-    /// if an error asks for it, and from then on for all older data of that cluster.
+    /// if an error asks for it, and from then on in every restore or recovery of that cluster.
     #[arg(long)]
     data_is_ahead: bool,
     /// Do not ask for confirmation

@@ -1,11 +1,11 @@
 //! Chooses the *generation* of a restored or recovered cluster: the time from which its first
 //! fencing token and revision are derived.
 //!
-//! The generation is this host's time plus an offset. It grows with the time, so each restore of a
-//! backup starts above the tokens that the original cluster and all earlier restores have issued.
-//! For that, the offset must cover the lead that the data had over the real time, and must be the
-//! same whenever the backup is restored. It therefore depends on the data alone, and is 0 unless
-//! the data is ahead.
+//! The generation is this host's time, so each restore starts above the tokens that the original
+//! cluster and all earlier restores have issued. If the data is ahead of the time, an offset is
+//! added. That offset must be the same for all backups of the cluster, because they can be restored
+//! in any order, so it is a constant unless the lead is even longer. A later backup may no longer
+//! show the lead, which is why the operator has to ask for the offset.
 
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ use crate::{clock, duration};
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// The earliest time that a correct clock can show.
 const EARLIEST_MS: u64 = limits::NUMBERS_SINCE_S * 1_000;
+/// The lowest offset, almost nine years.
+const OFFSET_MS_MIN: u64 = 1 << 38;
 
 /// The times in the data, as Unix times in milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -31,8 +33,7 @@ struct DataTimes {
 /// Waits until a new cluster can start above the numbers in `saved`, and returns its generation.
 /// `is_data_ahead` is the operator's confirmation that this host's clock is right.
 ///
-/// Fails with a message for the operator if the data does not show whether its own times or this
-/// host's clock are wrong.
+/// Fails with a message for the operator if the data is ahead, and that is not confirmed.
 pub(super) fn wait(saved: &SavedState, is_data_ahead: bool) -> Result<u64, String> {
     let machine = &saved.machine;
     let generation = saved.cluster_incarnation().generation;
@@ -60,41 +61,33 @@ impl DataTimes {
                 "this host's clock is set to a time before 2025. {why}"
             ));
         }
-        let reached_ms = self.clocks.map_or(0, |clocks| clocks.earliest_ms);
-        let (offset_ms, end_ms) = if is_data_ahead {
-            // The real time at the end of the data is unknown, so assume the earliest.
-            (lead_ms(self.numbers_ms.max(reached_ms), EARLIEST_MS), 0)
-        } else {
-            let lead = |clocks: MajorityClock| lead_ms(self.numbers_ms, clocks.latest_ms);
-            let offset_ms = self.clocks.map_or(0, lead);
-            (
-                offset_ms,
-                reached_ms.max(self.numbers_ms.saturating_sub(offset_ms)),
-            )
-        };
-
         // The numbers are derived from whole seconds, and the old cluster may have been running
         // until now.
-        let wait_ms = (end_ms.max(now_ms) / 1_000 + 1) * 1_000 - now_ms;
-        if wait_ms <= CLOCK_SKEW_MS_MAX {
-            return Ok((offset_ms, wait_ms));
-        }
-        let behind = duration::format(wait_ms / 1_000 * 1_000);
-        Err(format!(
-            "this host's clock is {behind} behind the latest time in the data, and new fencing \
-             tokens are derived from the clock. If the clock is wrong, correct it. If it is right, \
-             add --data-is-ahead, now and whenever you restore data of this cluster from before \
-             today"
-        ))
-    }
-}
+        let wait_past = |ms: u64| (ms.max(now_ms) / 1_000 + 1) * 1_000 - now_ms;
+        let reached_ms = self.clocks.map_or(0, |clocks| clocks.earliest_ms);
+        let end_ms = self.numbers_ms.max(reached_ms);
+        let written_ms = self.clocks.map(|clocks| clocks.latest_ms);
 
-/// Returns by how much `time_ms` is ahead of `real_ms`. The result is rounded up to a power of two
-/// seconds, so that a cluster's backups rarely differ in it.
-fn lead_ms(time_ms: u64, real_ms: u64) -> u64 {
-    match time_ms.saturating_sub(real_ms).div_ceil(1_000) {
-        0 => 0,
-        seconds => seconds.next_power_of_two().saturating_mul(1_000),
+        if is_data_ahead {
+            // If the real time at the end of the data is unknown, assume the earliest.
+            let real_ms =
+                written_ms.filter(|ms| (EARLIEST_MS..now_ms + CLOCK_SKEW_MS_MAX).contains(ms));
+            let lead_ms = end_ms.saturating_sub(real_ms.unwrap_or(EARLIEST_MS) + CLOCK_SKEW_MS_MAX);
+            let offset_ms = lead_ms.next_power_of_two().max(OFFSET_MS_MIN);
+            return Ok((offset_ms, wait_past(now_ms)));
+        }
+
+        // Data that was ahead when it was written stays suspect after the clock has passed it.
+        let lead_ms = end_ms.saturating_sub(now_ms.min(written_ms.unwrap_or(now_ms)));
+        if lead_ms <= CLOCK_SKEW_MS_MAX {
+            return Ok((0, wait_past(end_ms)));
+        }
+        let lead = duration::format(lead_ms);
+        Err(format!(
+            "the data is {lead} ahead of the clock, from which new fencing tokens are derived. If \
+             this host's clock is wrong, correct it. If it is right, add --data-is-ahead, now and \
+             in every later restore or recovery of this cluster"
+        ))
     }
 }
 
@@ -125,33 +118,34 @@ mod tests {
     #[test]
     fn data_that_is_ahead_has_the_same_sufficient_offset_at_every_restore() {
         let ahead_ms = TAKEN_MS + 30 * DAY_MS;
-        for (data, needs_confirmation) in [
+        let at = |ms| Some((ms, ms));
+        for data in [
             // The clock was corrected before the backup.
-            (data(ahead_ms, Some((TAKEN_MS, TAKEN_MS))), false),
+            data(ahead_ms, at(TAKEN_MS)),
+            data(TAKEN_MS + 60_000, at(TAKEN_MS)),
             // A majority was still ahead.
-            (data(ahead_ms, Some((ahead_ms, ahead_ms))), true),
-            (data(TAKEN_MS, Some((ahead_ms, ahead_ms))), true),
-            (data(ahead_ms, None), true),
+            data(ahead_ms, at(ahead_ms)),
+            data(TAKEN_MS, at(ahead_ms)),
+            data(ahead_ms, None),
+            // The backup is that of a restored cluster.
+            data(TAKEN_MS + OFFSET_MS_MIN, at(TAKEN_MS - 1_000)),
         ] {
-            let refusal = data.plan(TAKEN_MS, false).err();
-            assert_eq!(refusal.is_some(), needs_confirmation, "{data:?}");
-            assert!(refusal.is_none_or(|why| why.contains("add --data-is-ahead")));
-
-            let offset_ms = |now_ms| data.plan(now_ms, needs_confirmation).unwrap().0;
-            assert!(offset_ms(TAKEN_MS) >= 30 * DAY_MS, "{data:?}");
-            for days in [1, 29, 31, 1_000] {
-                assert_eq!(offset_ms(TAKEN_MS + days * DAY_MS), offset_ms(TAKEN_MS));
+            let refusal = data.plan(TAKEN_MS, false).unwrap_err();
+            assert!(refusal.contains("add --data-is-ahead"), "{refusal}");
+            for days in [0, 29, 31, 1_000] {
+                let plan = data.plan(TAKEN_MS + days * DAY_MS, true);
+                assert_eq!(plan, Ok((OFFSET_MS_MIN, 700)), "{data:?}");
             }
         }
+
+        let far = data(TAKEN_MS + 3_650 * DAY_MS, at(TAKEN_MS));
+        assert!(far.plan(TAKEN_MS, true).unwrap().0 >= 3_650 * DAY_MS);
     }
 
     #[test]
-    fn restored_cluster_passes_its_offset_on_to_its_backups() {
-        let first = data(TAKEN_MS + 30 * DAY_MS, None);
-        let (offset_ms, _) = first.plan(TAKEN_MS, true).unwrap();
-        let later_ms = TAKEN_MS + DAY_MS;
-        let second = data(TAKEN_MS + offset_ms, Some((later_ms, later_ms)));
-        assert_eq!(second.plan(later_ms, false).unwrap().0, offset_ms);
+    fn confirmation_is_still_needed_after_the_clock_has_passed_the_data() {
+        let data = data(TAKEN_MS + DAY_MS, Some((TAKEN_MS, TAKEN_MS)));
+        assert!(data.plan(TAKEN_MS + 2 * DAY_MS, false).is_err());
     }
 
     #[test]
@@ -159,7 +153,7 @@ mod tests {
         let data = data(TAKEN_MS - DAY_MS, Some((TAKEN_MS, TAKEN_MS)));
         assert_eq!(data.plan(TAKEN_MS - 5_000, false), Ok((0, 5_700)));
         let refusal = data.plan(TAKEN_MS - 3_600_000, false).unwrap_err();
-        assert!(refusal.contains("clock is 1h00m behind"), "{refusal}");
+        assert!(refusal.contains("is 1h00m ahead"), "{refusal}");
         assert!(data.plan(0, true).unwrap_err().contains("before 2025"));
     }
 }

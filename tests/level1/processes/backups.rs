@@ -26,9 +26,16 @@ fn sh(cluster: &Cluster, script: &str) -> String {
 
 /// Replaces the node's data with the file `backup`. Returns the output of `lockring restore`.
 async fn restore(cluster: &mut Cluster) -> String {
+    restore_with(cluster, "").await
+}
+
+async fn restore_with(cluster: &mut Cluster, options: &str) -> String {
     cluster.kill(1).unwrap();
     cluster.wipe(1).unwrap();
-    let output = sh(cluster, "lockring restore backup --config $config");
+    let output = sh(
+        cluster,
+        &format!("lockring restore backup --config $config {options}"),
+    );
     cluster.restart(1).unwrap();
     cluster.wait_ready(1).await.unwrap();
     output
@@ -186,25 +193,21 @@ async fn backup_that_is_ahead_is_restored_again_with_new_tokens() {
     );
 
     // The confirmation moves the tokens years ahead.
-    cluster.kill(1).unwrap();
-    cluster.wipe(1).unwrap();
-    let confirmed = "lockring restore backup --config $config --data-is-ahead";
-    let output = sh(&cluster, confirmed);
+    let output = restore_with(&mut cluster, "--data-is-ahead").await;
     assert!(output.contains("brought back 1 checkpoints"), "{output}");
-    // Before the node has run, its data does not show which clock is wrong.
-    let copy = "--trial --data-dir trial --api http://127.0.0.1:1 --peer 127.0.0.1:2";
-    let snapshot = "lockring restore $(find . -path '*/snapshots/*') --config $config";
-    let refused = try_sh(&cluster, &format!("{snapshot} {copy}"));
-    let error = String::from_utf8(refused.stderr).unwrap();
+    for name in ["older", "newer"] {
+        next_fence(&cluster).await;
+        sh(&cluster, &format!("lockring backup --output {name}"));
+    }
+    let trial = "lockring restore older --config $config --trial --data-dir trial \
+        --api http://127.0.0.1:1 --peer 127.0.0.1:2";
+    let error = String::from_utf8(try_sh(&cluster, trial).stderr).unwrap();
     assert!(error.contains("add --data-is-ahead"), "{error}");
 
-    cluster.restart(1).unwrap();
-    cluster.wait_ready(1).await.unwrap();
-    next_fence(&cluster).await;
-    sh(&cluster, "lockring backup --output backup");
     let mut highest = next_fence(&cluster).await;
-    for _ in 0..2 {
-        restore(&mut cluster).await;
+    for name in ["older", "newer", "older"] {
+        sh(&cluster, &format!("cp {name} backup"));
+        restore_with(&mut cluster, "--data-is-ahead").await;
         let fence = next_fence(&cluster).await;
         assert!(fence > highest, "{fence} after {highest}");
         highest = fence;

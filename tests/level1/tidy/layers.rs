@@ -69,6 +69,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "planted",
             "random",
             "latency",
+            "duration",
             "clock",
             "consensus",
             "config",
