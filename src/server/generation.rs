@@ -18,8 +18,8 @@ use crate::{clock, duration};
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// The earliest time that a correct clock can show.
 const EARLIEST_MS: u64 = limits::NUMBERS_SINCE_S * 1_000;
-/// The lowest offset, almost nine years.
-const OFFSET_MS_MIN: u64 = 1 << 38;
+/// The lowest offset, almost 35 years.
+const OFFSET_MS_MIN: u64 = 1 << 40;
 
 /// The times in the data, as Unix times in milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -66,19 +66,16 @@ impl DataTimes {
         let wait_past = |ms: u64| (ms.max(now_ms) / 1_000 + 1) * 1_000 - now_ms;
         let reached_ms = self.clocks.map_or(0, |clocks| clocks.earliest_ms);
         let end_ms = self.numbers_ms.max(reached_ms);
-        let written_ms = self.clocks.map(|clocks| clocks.latest_ms);
 
         if is_data_ahead {
-            // If the real time at the end of the data is unknown, assume the earliest.
-            let real_ms =
-                written_ms.filter(|ms| (EARLIEST_MS..now_ms + CLOCK_SKEW_MS_MAX).contains(ms));
-            let lead_ms = end_ms.saturating_sub(real_ms.unwrap_or(EARLIEST_MS) + CLOCK_SKEW_MS_MAX);
+            let lead_ms = end_ms.saturating_sub(now_ms + CLOCK_SKEW_MS_MAX);
             let offset_ms = lead_ms.next_power_of_two().max(OFFSET_MS_MIN);
             return Ok((offset_ms, wait_past(now_ms)));
         }
 
         // Data that was ahead when it was written stays suspect after the clock has passed it.
-        let lead_ms = end_ms.saturating_sub(now_ms.min(written_ms.unwrap_or(now_ms)));
+        let written_ms = self.clocks.map_or(now_ms, |clocks| clocks.latest_ms);
+        let lead_ms = end_ms.saturating_sub(now_ms.min(written_ms));
         if lead_ms <= CLOCK_SKEW_MS_MAX {
             return Ok((0, wait_past(end_ms)));
         }
@@ -129,6 +126,7 @@ mod tests {
             data(ahead_ms, None),
             // The backup is that of a restored cluster.
             data(TAKEN_MS + OFFSET_MS_MIN, at(TAKEN_MS - 1_000)),
+            data(TAKEN_MS + OFFSET_MS_MIN, None),
         ] {
             let refusal = data.plan(TAKEN_MS, false).unwrap_err();
             assert!(refusal.contains("add --data-is-ahead"), "{refusal}");
@@ -138,8 +136,8 @@ mod tests {
             }
         }
 
-        let far = data(TAKEN_MS + 3_650 * DAY_MS, at(TAKEN_MS));
-        assert!(far.plan(TAKEN_MS, true).unwrap().0 >= 3_650 * DAY_MS);
+        let far = data(TAKEN_MS + 36_500 * DAY_MS, at(TAKEN_MS));
+        assert!(far.plan(TAKEN_MS, true).unwrap().0 >= 36_500 * DAY_MS);
     }
 
     #[test]
