@@ -349,7 +349,10 @@ fn check_release_or_check(call: &Call, log: &Log<'_>, findings: &mut Findings) {
 
     let is_consistent = match call.revision {
         _ if call.f == "release" && call.is_ok() => {
-            let released = end.filter(|end| is_own && end.kind == "released");
+            // For a guard of the client crate, a lease that runs out meanwhile is no loss.
+            let is_guard = call.sent.as_ref().is_some_and(|sent| sent["guard"] == true);
+            let is_expected = |kind| kind == "released" || (is_guard && kind == "expired");
+            let released = end.filter(|end| is_own && is_expected(end.kind));
             released.is_some_and(|end| match call.revision {
                 // A response that is not a replay has the revision of the release itself.
                 Some(returned) if call.replayed() == Some(false) => returned == end.revision,

@@ -83,6 +83,23 @@ fn answers_that_the_log_explains_are_right() {
 }
 
 #[test]
+fn only_a_guard_can_release_a_lease_that_expires_meanwhile() {
+    let history = |end, is_guard: bool| {
+        let release = call("release", "a", "s1").fence(1);
+        let mut builder = HistoryBuilder::default();
+        builder
+            .logged(9_000, "a", granted(3, "s1", 1))
+            .logged(9_000, "a", ended(4, end, "s1", 1))
+            .ok(10, 2_000, release.sent(json!({"guard": is_guard})));
+        builder
+    };
+    history("expired", true).satisfies(&linearizability::RULE);
+    for (end, is_guard) in [("expired", false), ("broken", true)] {
+        history(end, is_guard).violates(&linearizability::RULE, "the release of fence 1");
+    }
+}
+
+#[test]
 fn answers_that_contradict_the_log_are_found() {
     let stale = call("release", "a", "s2").fence(2).revision(5);
     for (response, expected) in [

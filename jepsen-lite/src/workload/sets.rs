@@ -124,7 +124,10 @@ async fn release(client: &mut Client, key: &str, guard: LockGuard) {
         fence: Some(guard.fence().number()),
         ..draft("release", key, None)
     };
-    client.invoke(&event);
+    client.invoke(&Event {
+        value: Some(json!({"guard": true})),
+        ..event.clone()
+    });
     match guard.release().await {
         Ok(()) => client.complete(Kind::Ok, event),
         Err(error) => {
