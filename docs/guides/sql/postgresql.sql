@@ -26,11 +26,22 @@ CREATE TABLE IF NOT EXISTS lockring.fences (
 LOCK TABLE lockring.fences IN EXCLUSIVE MODE;
 
 -- A single row with the highest fencing token that `prune` has deleted. For a lock that has no row
--- in `fences`, `enter` rejects tokens below this value. The first `prune` creates the row, so that
--- a dump of the schema and one of the data can be loaded separately.
+-- in `fences`, `enter` rejects tokens below this value. A database that was loaded from a
+-- schema-only dump lacks the row until the first `prune`.
 CREATE TABLE IF NOT EXISTS lockring.pruned (fence bigint PRIMARY KEY);
 DELETE FROM lockring.pruned WHERE fence < (SELECT max(fence) FROM lockring.pruned);
 CREATE UNIQUE INDEX IF NOT EXISTS pruned_has_one_row ON lockring.pruned ((true));
+INSERT INTO lockring.pruned VALUES (0) ON CONFLICT DO NOTHING;
+
+-- Merges the row of a data-only dump into the existing row, instead of losing its token.
+CREATE OR REPLACE FUNCTION lockring.merge_pruned() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    UPDATE lockring.pruned SET fence = greatest(fence, NEW.fence);
+    RETURN CASE WHEN NOT FOUND THEN NEW END;
+END $$;
+CREATE OR REPLACE TRIGGER merge BEFORE INSERT ON lockring.pruned
+FOR EACH ROW WHEN (NEW.fence > 0) EXECUTE FUNCTION lockring.merge_pruned();
 
 -- Checks and records a fencing token, which allows the current transaction to write to the tables
 -- that the lock protects. Blocks while another open transaction has called `enter` for the same

@@ -127,8 +127,6 @@ class Installation(Case):
 
     @only_postgresql
     def test_installation_accepts_the_pruned_token_of_a_data_only_dump(self):
-        self.db.run("TRUNCATE lockring.pruned")
-        install()
         self.db.run("INSERT INTO lockring.pruned VALUES (100)")
         self.addCleanup(self.db.run, "UPDATE lockring.pruned SET fence = 0")
         with self.refused("were pruned"):
