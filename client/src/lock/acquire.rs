@@ -152,7 +152,7 @@ impl Acquisition {
             // attempt will fail if the maximum hold time is shorter than a round trip.
             if self.may_have_reached_max_hold(&error) {
                 if has_retried_max_hold {
-                    return Err(error);
+                    return Err(Error::Lost(LostCause::MaxHold));
                 }
                 has_retried_max_hold = true;
             }
