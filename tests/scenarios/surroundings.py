@@ -102,7 +102,8 @@ def hedging_opens_few_connections(cluster):
         while time.monotonic() < end:
             counts.append(gateway.count_open())
             time.sleep(0.05)
-        assert 1 < max(counts) <= most + 1, counts
+        # The handshakes need not overlap, because the Rust client gives one up after a second.
+        assert len(gateway.stalled) > 1 and max(counts) <= most + 1, counts
         gateway.flows.set()
         lock.run("release")
 
