@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::support::calls::{Caller, Granted};
+use crate::support::calls::{Caller, Granted, fresh_key};
 use crate::support::{lockring_command, one_node, three_nodes};
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn paused_node_does_not_report_a_lease_that_has_ended() {
     let follower = cluster.follower().await.unwrap();
     let caller = Caller::of_nodes(&cluster, cluster.others(follower));
     let held = caller
-        .post(path, "the-first-holder", json!({"ttl_ms": 600_000}))
+        .post(path, &fresh_key(), json!({"ttl_ms": 600_000}))
         .await;
     let held = held.expect(200).unwrap();
 
@@ -102,7 +102,7 @@ async fn paused_node_does_not_report_a_lease_that_has_ended() {
         .post("/v1/locks/late/release", "release", lease)
         .await;
     let next = caller
-        .post(path, "the-second-holder", json!({"wait_ms": 25_000}))
+        .post(path, &fresh_key(), json!({"wait_ms": 25_000}))
         .await;
     next.expect(200).unwrap();
     cluster.resume(follower).unwrap();
@@ -121,7 +121,7 @@ async fn paused_node_does_not_report_the_renewal_of_a_session_that_has_ended() {
     let follower = cluster.others(leader)[0];
     let caller = Caller::of_nodes(&cluster, cluster.others(follower));
     let held = caller
-        .post(path, "the-first-holder", json!({"ttl_ms": 600_000}))
+        .post(path, &fresh_key(), json!({"ttl_ms": 600_000}))
         .await;
     let held = held.expect(200).unwrap();
 
